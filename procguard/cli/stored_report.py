@@ -85,7 +85,7 @@ def _incident_row(incident: Incident) -> tuple[str, ...]:
         join_names(incident.hosts),
         format_cost(incident.steps_lost, incident.share_s),
         "-" if incident.back_s is None else format_duration(incident.back_s),
-        f"{incident.kind}: {incident.cause}",
+        f"{incident.kind}: {incident.root_cause or incident.cause}",
     )
 
 

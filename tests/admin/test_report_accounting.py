@@ -329,3 +329,30 @@ def test_the_steps_after_a_lost_writers_last_record_are_not_lost():
     report = build_report("", [spare.record])
     (one,) = report.incidents
     assert (one.step, one.at, report.lost_s, report.pauses) == (5, 105, 25, [(105, 130)])
+
+
+@pytest.mark.parametrize(("idle_s", "expected"), [(29.9, {"stalls": 29}), (14, {"stalls": 14}), (1, {})])
+def test_without_replicas_a_stall_is_lost_but_a_declared_pause_is_not(idle_s, expected):
+    journal = attempt(Journal("1"), 0, range(1, 21), 100)
+    journal.stepped(20, 120 + idle_s, idle_s)
+    journal.stepped(21, 150)
+    assert lost(build_report("", [journal.record])) == expected
+
+
+@pytest.mark.parametrize("waiting", ["", "a"])
+def test_a_stall_that_the_user_stops_remains_the_root_cause(waiting):
+    job = Job("ab")
+    job.set_phase(waiting, Phase.COLLECTIVE)
+    job.advance(30)
+    job.kill("a", "b", cause=Cause(CauseKind.LEFT, signal=15))
+    (cause,) = job.report().causes
+    assert (cause.cause.startswith("no step committed"), round(cause.lost_s)) == (True, 30)
+
+
+def test_hangs_at_one_line_are_one_root_cause():
+    journal = Journal("1")
+    for number, line in enumerate(["", "t.py:17 in main"]):
+        text = f"no step for 3{number} s; it is in main (t.py:17) (stacks: logs/{number}/stacks.txt)"
+        attempt(journal, number, [1], 100 + 40 * number)
+        journal.add(described(EventKind.FAILURE, "", ["a"], text, line), 135 + 40 * number)
+    assert [each.count for each in build_report("", [journal.record]).causes] == [2]

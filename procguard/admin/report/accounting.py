@@ -160,7 +160,9 @@ def _charge(record: LaunchRecord, pause: Pause, category: str, seconds: float, s
     _add(record.lost_s, category, seconds)
     record.steps_lost += steps
     # A stall that ended in a failure was the time to detect that failure.
-    sharing = {each.key for each in record.incidents if each.key in pause.keys and each.kind != "stall"}
+    kinds = {each.key: each.kind for each in record.incidents if each.key in pause.keys}
+    sharing = {key for key, kind in kinds.items() if kind in ("failure", "exclusion")}
+    sharing = sharing or {key for key, kind in kinds.items() if kind == "stall"}
     shares = {key: seconds / len(sharing or pause.keys) for key in sharing or pause.keys}
     _update(
         record,
@@ -263,7 +265,8 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
     if member is not None and stall is not None and stall.replica == name:
         began_at = stall.at
-        _update(record, lambda each: each is stall, lambda each: replace(each, is_superseded=True))
+        if note or event.kind is not EventKind.DEPARTURE:
+            _update(record, lambda each: each is stall, lambda each: replace(each, is_superseded=True))
     elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
         began_at = record.pause.marked_at  # no lighthouse was there to notice
     began_at = min(at, max(began_at, record.accounted_at or record.began_at))

@@ -7,10 +7,15 @@ from collections.abc import Sequence
 
 from procguard.admin.report.accounting import Entry, apply
 from procguard.admin.report.record import LaunchRecord
+from procguard.lighthouse.health.progress import STALL_FLOOR_S
+from procguard.system.progress import WARMUP_STEPS
+from procguard.system.text import format_duration
 from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent
 from procguard.wire.messages import clipped
 
 ENTRIES_MAX = 10_000
+STALL_STEPS = 10
+"""A job without replicas stalls if it is idle for the usual time of this many steps."""
 
 
 def described(kind: EventKind, replica: str, hosts: Sequence[str], text: str, line: str = "") -> FeedEvent:
@@ -33,6 +38,8 @@ class Journal:
         self._commit: Entry | None = None
         self._attempts: list[int] = []
         self._step: int | None = None
+        self._idle_s = 0.0
+        """The longest idle time in the current step."""
 
     def receive(self, answer: FeedAnswer, at: float) -> None:
         """``at`` is the time from which the answer's ages count."""
@@ -49,13 +56,28 @@ class Journal:
         self._attempts, self._step = [*self._attempts[:1], attempt], None
         self.add(described(EventKind.JOIN, "", hosts, str(attempt)), at)
 
-    def stepped(self, step: int, at: float) -> None:
+    def stepped(self, step: int, at: float, idle_s: float = 0.0) -> None:
         if self._step is None:  # only now is it known where the workers have resumed
             self.add(FeedEvent(EventKind.QUORUM, step - 1, replicas=1), at)
             self.add(FeedEvent(EventKind.COMMIT, step), at)
+        elif step > self._step and self._has_stalled():
+            self._add_stall(step, at)
         elif step > self._step:
             self._add(Entry(self._token, None, at, FeedEvent(EventKind.COMMIT, step)))
-        self._step = step
+        self._step, self._idle_s = step, max(self._idle_s, idle_s) if step == self._step else 0.0
+
+    def _has_stalled(self) -> bool:
+        limit_s = max(STALL_FLOOR_S, STALL_STEPS * self.record.step_s)
+        return self.record.timed_steps >= WARMUP_STEPS and self._idle_s > limit_s
+
+    def _add_stall(self, step: int, at: float) -> None:
+        gap_s, text = (
+            at - (self.record.accounted_at or at),
+            f"no progress for {format_duration(self._idle_s)}",
+        )
+        self.add(FeedEvent(EventKind.STALL, text=text, seconds=self._idle_s), at)
+        busy_s = max(0.0, gap_s - self._idle_s - (step - self.record.step) * self.record.step_s)
+        self.add(FeedEvent(EventKind.COMMIT, step, seconds=self.record.declared_s + busy_s), at)
 
     def add(self, event: FeedEvent, at: float) -> None:
         """Add an event of this launcher's own."""

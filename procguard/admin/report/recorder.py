@@ -115,11 +115,11 @@ class Recorder:
         with self._lock:
             self._journal.started(attempt, hosts, self._now())
 
-    def stepped(self, step: int | None) -> None:
-        """Record the latest step of a job without replicas."""
+    def stepped(self, step: int | None, idle_s: float = 0.0) -> None:
+        """Record the latest step of a job without replicas, and how long its workers have been idle."""
         if step is not None and 0 < step < 1 << 63:
             with self._lock:
-                self._journal.stepped(step, self._now())
+                self._journal.stepped(step, self._now(), idle_s)
 
     def failed(self, hosts: Sequence[str], cause: str, line: str = "", undetected_s: float = 0.0) -> None:
         """Record a failed attempt of a job without replicas."""

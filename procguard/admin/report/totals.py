@@ -31,8 +31,8 @@ _ENDINGS: dict[Outcome | None, tuple[Kind, str]] = {
     "failed": ("failure", "the launch failed"),
     "stopped": ("departure", "stopped on request"),
 }
-_DETAILS = re.compile(r"[0-9.]+ (ms|s|min)\b|\bstep [0-9]+")
-"""Causes that differ only in a duration or a step are grouped."""
+_DETAILS = re.compile(r"[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks: .*|, stacks: .*")
+"""Causes that differ only in a duration, a step or a log's path are grouped."""
 
 
 class Launch(Struct):
@@ -166,11 +166,12 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
     for each in incidents:
-        if (each.kind != "departure" or each.lost_s >= DEPARTURE_COST_S_MIN) and (
+        if (each.kind != "departure" or each.share_s >= DEPARTURE_COST_S_MIN) and (
             each.kind != "stall" or each.share_s
         ):
             text = each.root_cause or each.cause
-            cause = causes.setdefault((_DETAILS.sub("", text), each.line), RootCause(text, each.line))
+            line = "" if f"({each.line.partition(' ')[0]})" in text else each.line
+            cause = causes.setdefault((_DETAILS.sub("", text), line), RootCause(text, each.line))
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)

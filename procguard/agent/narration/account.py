@@ -123,7 +123,7 @@ def _record(recorder: Recorder, fact: Fact | None) -> None:
         case Started():
             recorder.started(fact.attempt, fact.hosts)
         case Stepped():
-            recorder.stepped(fact.step)
+            recorder.stepped(fact.step, fact.idle_s)
         case Interrupted() if fact.is_failure:
             recorder.failed(fact.hosts, fact.text, undetected_s=fact.undetected_s)
         case Diagnosed() if fact.text:

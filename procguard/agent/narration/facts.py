@@ -15,7 +15,10 @@ class Started(NamedTuple):
 
 
 class Stepped(NamedTuple):
+    """The latest step. ``idle_s`` is the time without any progress, outside declared pauses."""
+
     step: int
+    idle_s: float = 0.0
 
 
 class Interrupted(NamedTuple):

@@ -35,7 +35,7 @@ class Witness:
             if (error := Raised(*fields)).kind != ReplicaGroupLost.__name__:
                 self._account.add(error)
         step = None if self._is_interrupted else self._steps.last_step
-        self._account.add(None if step is None else Stepped(step))
+        self._account.add(None if step is None else Stepped(step, self._steps.idle_s))
 
     def starting(self) -> None:
         round_, self._is_interrupted = self._state.round, False

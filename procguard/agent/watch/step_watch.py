@@ -118,6 +118,12 @@ class StepWatch:
             return max(self._steps.last.values(), default=None)
 
     @property
+    def idle_s(self) -> float:
+        """How long no worker has made progress, outside declared pauses."""
+        with self._lock:
+            return self._idle_s(self._now())
+
+    @property
     def overdue_s(self) -> float:
         """The workers' idle time if it exceeds the timeout, else 0.
 

@@ -100,7 +100,7 @@ function Report({ report, labels }) {
       rows=${report.causes.map((one) => [html`${clean(one.cause)}<code>${clean(one.line)}</code>`, hostsOf(one), count(one.count), duration(one.lost_s)])} />
     <${Table} name="incident" title="Incidents" headings=${["When", "Step", "Replica", "Host", "Cause", "Time lost", "Back"]}
       rows=${report.incidents.map((one) => [html`<time>${timeOfDay(one.at)}</time>`, count(one.step), clean(one.replica), hostsOf(one),
-        html`<span class=${TONES[one.kind]}>${one.kind}:</span> ${clean(one.cause)}`, duration(one.share_s), recoveryOf(one)])} />
+        html`<span class=${TONES[one.kind]}>${one.kind}:</span> ${clean(one.root_cause || one.cause)}`, duration(one.share_s), recoveryOf(one)])} />
     <${Table} name="launch" title="Launches" headings=${["Began", "Duration", "First step", "Outcome"]}
       rows=${report.launches.map((one) => [timeOfDay(one.began_at), duration(one.ended_at - one.began_at), count(one.first_step), `${outcomeOf(one)[1]} at step ${count(one.step)}`])} />
   </main>`;
