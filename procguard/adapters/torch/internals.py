@@ -39,6 +39,7 @@ tree_leaves = _pytree.tree_leaves
 pin_memory = _utils.pin_memory.pin_memory
 copy_all = torch._foreach_copy_
 scale_all = torch._foreach_mul_
+divide_all = torch._foreach_div_
 zero_all = torch._foreach_zero_
 norms_of_all = torch._foreach_norm
 referrers = gc.get_referrers

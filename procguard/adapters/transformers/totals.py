@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 
 class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
@@ -46,7 +48,11 @@ class JobTotals:
         tokens = sum(map(trainer.count_tokens, batches))
         flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
         own = [tokens, flops] if contributes else [0, 0]
-        self._step_counts = trainer.manager._sum_at_commit(own)
+        manager = trainer.manager
+        self._step_counts = manager._sum_at_commit(own) if manager.confirms_steps else None
+        if self._step_counts is None:
+            self._step_counts = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
+            manager.allreduce(self._step_counts, "sum")
 
     def commit_step(self) -> None:
         assert self._step_counts is not None

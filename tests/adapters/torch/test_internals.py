@@ -61,7 +61,8 @@ def test_in_place_copies_increment_the_version():
 
 def test_foreach_operators_and_the_tables_of_a_module():
     tensors = [torch.ones(4, dtype=torch.half), torch.ones(9, dtype=torch.half)]
-    internals.scale_all(tensors, torch.tensor(2.0))
+    internals.scale_all(tensors, torch.tensor(8.0))
+    internals.divide_all(tensors, torch.tensor(4.0))
     assert torch.stack(internals.norms_of_all(tensors, 2, dtype=torch.float)).tolist() == [4, 6]
     internals.zero_all(tensors)
     assert not torch.cat(tensors).any()

@@ -11,7 +11,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.gradients.averaged import wrapper_of
 from procguard.adapters.torch.gradients.ddp import DistributedDataParallel
 from procguard.adapters.torch.loop.state import begin_step, loop_of
-from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.model.parameter_groups import local_tensors, parameters_of
 from procguard.client.healing.shards import local
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
@@ -164,10 +164,12 @@ class Optimizer(torch.optim.Optimizer):
             self.optim.step()
 
     def _divide_gradients(self, by: torch.Tensor) -> None:
+        by_device: dict[torch.device, list[torch.Tensor]] = {}
+        for gradient in local_tensors([each.grad for each in parameters_of(self) if each.grad is not None]):
+            by_device.setdefault(gradient.device, []).append(gradient)
         with torch.no_grad():
-            for parameter in parameters_of(self):
-                if parameter.grad is not None:
-                    local(parameter.grad).div_(by.to(parameter.grad.device))
+            for device, gradients in by_device.items():
+                internals.divide_all(gradients, by.to(device).reshape(()))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self.optim.add_param_group(param_group)

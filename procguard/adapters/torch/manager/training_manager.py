@@ -215,12 +215,11 @@ class TrainingManager(Manager):
         """Return an array that holds the sums over all replicas once this step has committed.
 
         The commit barrier carries them, which spares a collective and a GPU sync. Call it once per step.
+        Returns None if this step has no such barrier.
         """
         current = self._formed_round()
         if current.is_trial or not (self._has_own_barrier and self.confirms_steps):
-            tensor = torch.tensor(values, dtype=torch.float64, device=loop_of(self).device)
-            self.allreduce(tensor, "sum")
-            return tensor
+            return None
         current.totals = np.array(values, np.float64) * self.is_participating()
         current.has_reduced = True
         return current.totals

@@ -7,6 +7,8 @@ from typing import Any
 
 import torch
 
+from procguard.client.healing.shards import local
+
 
 def parameters_of(*optimizers: Any) -> list[torch.Tensor]:
     parameters: list[torch.Tensor] = []
@@ -14,6 +16,11 @@ def parameters_of(*optimizers: Any) -> list[torch.Tensor]:
         for group in optimizer.param_groups:
             parameters += group["params"]
     return parameters
+
+
+def local_tensors(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Replace each DTensor with its local shard. Plain tensors cost no Python call."""
+    return [each if type(each) in (torch.Tensor, torch.nn.Parameter) else local(each) for each in tensors]
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from procguard.adapters.torch import internals
-from procguard.client.healing.shards import local
+from procguard.adapters.torch.model.parameter_groups import local_tensors
 
 
 class Backup:
@@ -21,16 +21,17 @@ class Backup:
         self._optimizer = optimizer
         self._tensors: list[torch.Tensor] = []
         self._copies: list[torch.Tensor] = []
-        self._state: dict[Any, dict[str, Any]] = {}
+        self._state: list[tuple[Any, dict[str, Any]]] = []
         self._groups: list[dict[str, Any]] = []
 
     def take(self) -> None:
         optimizer = self._optimizer
-        self._state = {key: dict(values) for key, values in optimizer.state.items()}
+        self._state = [(key, dict(values)) for key, values in optimizer.state.items()]
         self._groups = [dict(group) for group in optimizer.param_groups]
         values = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
-        values += [each for state in self._state.values() for each in state.values()]
-        self._tensors = [local(each).detach() for each in values if isinstance(each, torch.Tensor)]
+        values += [each for _, state in self._state for each in state.values()]
+        tensors = local_tensors([each for each in values if isinstance(each, torch.Tensor)])
+        self._tensors = [each.detach() for each in tensors]
         if _layout(self._tensors) != _layout(self._copies):
             self._copies = [torch.empty_like(each) for each in self._tensors]
         _copy(self._copies, self._tensors)
