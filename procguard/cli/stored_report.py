@@ -31,12 +31,12 @@ def _read(directory: str) -> Report:
         records = [store.read_launch(storage, name) for name in store.launch_names(storage)]
     except OSError as error:
         raise UsageError(
-            f"cannot read {directory!r}: {error.strerror or error}. Pass the job's checkpoint directory"
+            f"cannot read {directory!r}: {error.strerror or error}. Check the location and your access to it"
         ) from None
     if not records:
         raise UsageError(
-            f"no job is recorded in {directory!r}. Pass the checkpoint directory of a job that procguard-run "
-            "has started, or omit DIR to query a running lighthouse"
+            f"no job is recorded in {directory!r}. Pass the checkpoint directory of a job that has trained "
+            "under procguard-run, or omit DIR to query a running lighthouse"
         )
     if not any(records):
         raise UsageError(

@@ -36,6 +36,7 @@ from procguard.wire.messages import (
     Divergence,
     Hello,
     Incarnation,
+    LeaveReason,
     Notice,
     Participant,
     Phase,
@@ -464,6 +465,7 @@ class Job:
         elif member.answer is not None and member.answer is self.health.quorum:
             if notice.left_in_good_order:
                 self._record_commit(notice.step, now)
+            if notice.left_in_good_order and notice.cause.leave_reason is not LeaveReason.FAILED:
                 progress.replica_left()
             else:
                 progress.mark_disrupted()

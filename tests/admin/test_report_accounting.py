@@ -356,3 +356,18 @@ def test_hangs_at_one_line_are_one_root_cause():
         attempt(journal, number, [1], 100 + 40 * number)
         journal.add(described(EventKind.FAILURE, "", ["a"], text, line), 135 + 40 * number)
     assert [each.count for each in build_report("", [journal.record]).causes] == [2]
+
+
+def test_a_replica_that_left_after_an_error_lowers_the_goodput():
+    job = Job("ab")
+    job.leave("b", 11, LeaveReason.FAILED)
+    job.regroup("a")
+    job.commit(10)
+    assert (job.report().goodput, job.health.goodput) == pytest.approx((0.75, 0.75), abs=0.02)
+
+
+def test_a_replica_that_is_stopped_after_the_job_has_finished_has_not_failed():
+    job = Job("ab")
+    job.leave("a", 11, LeaveReason.FINISHED)
+    job.leave("b", 11, LeaveReason.FAILED)
+    assert job.report().incidents == []

@@ -28,6 +28,8 @@ class Feed:
     def __init__(self, now: float) -> None:
         self.members: dict[str, Incarnation] = {}
         self.has_lost_member = False
+        self.finished_step: int | None = None
+        """The step at which a replica last completed training."""
         self.paused_s = 0.0
         self._events: deque[tuple[float, FeedEvent]] = deque(maxlen=EVENTS_MAX)
         self._count = 0

@@ -37,7 +37,11 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
 def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: float) -> None:
     """``slot`` is the rank that failed or left, if the cause is a single rank."""
     feed, cause = job.feed(now), notice.cause
-    if not notice.left or cause.leave_reason is LeaveReason.FAILED:
+    if notice.has_finished:
+        feed.finished_step = notice.step
+    if notice.left and feed.finished_step == job.health.progress.step:
+        kind = EventKind.FINISH  # a launcher stops the replicas that a finished job no longer needs
+    elif not notice.left or cause.leave_reason is LeaveReason.FAILED:
         kind = EventKind.FAILURE
     else:
         is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
