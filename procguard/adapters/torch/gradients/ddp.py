@@ -150,10 +150,12 @@ class DistributedDataParallel(nn.Module):
         is_plain = not (self._torch_wrappers or any(map(is_dtensor, parameters)))
         self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
         self._may_miss_backward = self._is_alone and self._overlaps
-        """Whether only two parameters have hooks, which suffices to check gradients before any clipping."""
+        """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
         self._overlaps &= not self._is_alone
         self._arrivals, self._muted_accumulate = Arrivals(self._on_arrival), False
-        self._arrivals.hook([trained[0], trained[-1]] if self._may_miss_backward else parameters)
+        if self._may_miss_backward:  # a frozen parameter's hook costs nothing until it may be needed
+            parameters = [trained[0], trained[-1], *self._averaged.others(parameters)]
+        self._arrivals.hook(parameters)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
