@@ -115,3 +115,25 @@ def test_the_time_to_catch_up_includes_a_failed_workers_slow_exit():
     }.items():
         narrator.step(fact, now)
     assert texts(narrator.step(Stepped(258), 12))[-1] == "step 258: training has caught up after 10.0 s."
+
+
+@pytest.mark.parametrize(("facts_at", "incidents_at"), [(0, 1), (1, 0)])
+def test_two_failures_in_quick_succession_take_two_lines(facts_at, incidents_at):
+    narrator, lines = ReplicaNarrator(["1"], "node-3", Errors()), []
+    for now in range(9):
+        for fact in [EXITED, EXITED._replace(step=None)] * (now == facts_at):
+            lines += narrator.on_fact("1", fact, now)
+        lines += narrator.step([KILLED, replace(KILLED, key="b")] * (now >= incidents_at), now)
+    assert len(lines) == 2
+
+
+def test_a_failed_start_that_the_lighthouse_echoes_late_is_not_printed_again():
+    narrator, echo = ReplicaNarrator(["1"], "node-3", Errors()), replace(KILLED, cause=EXITED.text)
+    narrator.on_fact("1", EXITED._replace(step=None), 0)
+    assert len(narrator.step([], 5) + narrator.step([echo], 10) + narrator.step([echo], 15)) == 1
+
+
+def test_a_root_cause_that_only_repeats_the_exit_is_omitted():
+    incident = replace(KILLED, root_cause="rank 1 on node-3 failed: killed by SIGKILL")
+    (line,) = ReplicaNarrator(["0"], "node-0", Errors()).step([incident], 0)
+    assert line.text.startswith("step 257: replica 1 (node-3) was killed by SIGKILL.")

@@ -7,6 +7,7 @@ joins. The first account waits briefly for the second, so that they become one l
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from math import inf
@@ -53,6 +54,8 @@ class ReplicaNarrator:
         self._latest: dict[str, _Event] = {}
         """Each replica's last event, until the replica is back."""
         self._held: list[_Event] = []
+        self._printed_starts: deque[tuple[str, str]] = deque(maxlen=INCIDENTS_MAX)
+        """The replica and text of each printed failed start that the lighthouse has yet to echo."""
         self._seen: set[str] = set()
         self._ended: set[str] = set()
         self._raised: set[str] = set()
@@ -60,6 +63,8 @@ class ReplicaNarrator:
 
     def on_fact(self, replica: str, fact: Fact, now: float) -> list[Line]:
         event = self._latest.get(replica)
+        if isinstance(fact, Diagnosed):
+            event = next((each for each in reversed(self._held_failures(replica)) if each.local), event)
         match fact:
             case Raised():
                 self._raised.add(replica)
@@ -69,6 +74,7 @@ class ReplicaNarrator:
                 if event and event.local:
                     event.sequel = _RESTARTING
             case Interrupted():
+                event = next((each for each in self._held_failures(replica) if not each.local), event)
                 if event is None or event.local is not None:
                     event = self._open(replica, now + WITNESS_WAIT_S)
                 event.local, event.has_error_line = fact, replica in self._raised
@@ -122,6 +128,11 @@ class ReplicaNarrator:
             self._ended &= keys
         return lines
 
+    def _held_failures(self, replica: str) -> list[_Event]:
+        """A replica can fail again before both witnesses have reported, so accounts pair up in order."""
+        own = (each for each in self._held if each.replica == replica)
+        return [each for each in own if not each.incident or each.incident.kind == "failure"]
+
     def _open(self, replica: str, print_at: float) -> _Event:
         event = self._latest[replica] = _Event(replica, print_at)
         self._held.append(event)
@@ -131,7 +142,11 @@ class ReplicaNarrator:
         if incident.kind == "stall":
             self._held.append(_Event(incident.replica, now, incident))
             return
-        event = self._latest.get(incident.replica)
+        if (echo := (incident.replica, incident.cause)) in self._printed_starts:
+            self._printed_starts.remove(echo)
+            return
+        unmatched = (each for each in self._held_failures(incident.replica) if not each.incident)
+        event = next(unmatched, self._latest.get(incident.replica))
         if event is None or event.incident is not None or event.was_before_joining:
             event = self._open(incident.replica, now + WITNESS_WAIT_S * (incident.replica in self._own))
         event.incident = incident
@@ -148,6 +163,8 @@ class ReplicaNarrator:
         while self._held and (self._held[0].is_complete or now >= self._held[0].print_at):
             event = self._held.pop(0)
             event.is_printed = True
+            if event.local and event.was_before_joining and not event.incident:
+                self._printed_starts.append((event.replica, event.local.text))
             is_departure = event.incident is not None and event.incident.kind == "departure"
             # The lighthouse sees a departure when an agent terminates its hung workers.
             has_failed = event.local is not None and event.local.is_failure
@@ -172,7 +189,9 @@ class ReplicaNarrator:
         if incident.kind == "stall":
             culprit = f" by {subject}" if incident.replica else ""
             return event_line(incident.step, f"training is stalled{culprit}: {incident.cause}")
-        if root_cause := event.root_cause or ("" if event.local else incident.root_cause):
+        root_cause = event.root_cause or ("" if event.local else incident.root_cause)
+        repeats_exit = root_cause.endswith(f" failed: {incident.cause.partition(' (')[0]}")
+        if root_cause and not repeats_exit:
             what = f"failed: {root_cause}"
         else:
             what = (
