@@ -91,7 +91,7 @@ def report_commit(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -
     emit(
         "step",
         step=state["step"],
-        quorum=state["committed_in"],
+        quorum=manager._state.progress.committed_in,  # state_dict() may hold the shuffle seed in its place
         batches=batches,
         weights=digest(module),
         **facts,

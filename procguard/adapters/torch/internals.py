@@ -11,6 +11,7 @@ import dis
 import gc
 import linecache
 import sys
+import threading
 import traceback
 import weakref
 from collections import ChainMap
@@ -33,6 +34,8 @@ T = TypeVar("T")
 STATEMENT_CACHE_SIZE = 256
 WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes in which ``torch.compile`` and ``checkpoint_wrapper`` hold the module that they wrap."""
+_parsing = threading.RLock()
+"""Some Python 3.11 releases raise ``SystemError`` if two threads build a syntax tree concurrently."""
 
 NormBase = _NormBase
 tree_leaves = _pytree.tree_leaves
@@ -200,7 +203,8 @@ def _is_own(frame: FrameType | None) -> bool:
 @lru_cache(maxsize=STATEMENT_CACHE_SIZE)
 def _statements_at(file: str, line: int) -> list[ast.stmt]:
     found: list[ast.stmt] = []
-    with suppress(SyntaxError):  # the file may have been edited since it was loaded
+    # The file may have been edited since it was loaded, and another library may parse without the lock.
+    with _parsing, suppress(SyntaxError, SystemError):
         for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
             if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
                 if isinstance(node, ast.FunctionDef):

@@ -7,7 +7,10 @@ CI runs this file on the oldest, the pinned and the newest supported PyTorch, an
 from __future__ import annotations
 
 import ast
+import gc
 import re
+import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -164,3 +167,16 @@ def test_the_script_is_told_apart_from_procguard_and_its_running_statements_are_
     for number in range(1):
         ((statements, names),) = [next(internals.script_statements()) for _ in range(1)]
         assert list(map(type, statements)) == [ast.Assign, ast.For] and names["number"] == number
+
+
+def test_threads_can_inspect_a_script_concurrently():
+    def count(_):
+        internals._statements_at.cache_clear()
+        return len(next(internals.script_statements())[0])
+
+    gc.callbacks.append(switch_threads := lambda *_: time.sleep(1e-4))
+    try:
+        with ThreadPoolExecutor(2) as threads:
+            assert list(threads.map(count, range(10))) == [1] * 10
+    finally:
+        gc.callbacks.remove(switch_threads)
