@@ -6,6 +6,8 @@ from typing import Any
 
 import torch
 
+from procguard.adapters.torch.loop.state import loop_of
+
 
 class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
@@ -49,7 +51,7 @@ class JobTotals:
         flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
         own = [tokens, flops] if contributes else [0, 0]
         manager = trainer.manager
-        self._step_counts = manager._sum_at_commit(own) if manager.confirms_steps else None
+        self._step_counts = loop_of(manager).sum_at_commit(own)
         if self._step_counts is None:
             self._step_counts = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
             manager.allreduce(self._step_counts, "sum")

@@ -37,6 +37,7 @@ class Loop:
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
         recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
         batches_can_move: whether another replica would compute the same gradients from a step's batches.
+        sum_at_commit: returns an array that the commit barrier sums over replicas, or None if it cannot.
     """
 
     def __init__(self) -> None:
@@ -50,6 +51,7 @@ class Loop:
         self.has_scaler = False
         self.recorder: Any = None
         self.batches_can_move = True
+        self.sum_at_commit: Callable[[list[float]], Any] = lambda values: None
         self._registered = Counter[str]()
 
     def is_between_optimizer_steps(self) -> bool:

@@ -73,6 +73,7 @@ class TrainingManager(Manager):
         self._verifier: Verifier | None = None
         self._checker: GradientChecker | None = None
         self._driver = LoopDriver(self, self._committed_step)
+        loop_of(self).sum_at_commit = self._sum_at_commit
         self.loop_state: LoopState | None = None
         self.resumed: Any = None
         self.own_parts: set[str] = set()
