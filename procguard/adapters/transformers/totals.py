@@ -49,7 +49,7 @@ class JobTotals:
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
-        own = [tokens, flops] if contributes else [0, 0]
+        own = [tokens, flops] if contributes else [0.0, 0.0]
         manager = trainer.manager
         self._step_counts = loop_of(manager).sum_at_commit(own)
         if self._step_counts is None:
