@@ -47,8 +47,8 @@ class Bucket:
         self.large = {
             i for i, each in enumerate(parameters) if each.is_cpu and local(each).nbytes >= LARGE_BYTES
         }
-        self.last = {len(parameters) - 1}
-        """The parameter whose gradient arrived last in the previous pass, and one that got no gradient."""
+        self.last = set(range(len(parameters)))
+        """All parameters at first. After a pass, the one that arrived last, and one that got no gradient."""
         self._unused: list[int] = []
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
