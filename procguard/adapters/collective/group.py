@@ -2,7 +2,7 @@
 
 The ring is rebuilt for each *quorum*, the set of replicas that currently train together. The design favors
 abortability over speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an aborted
-operation never writes to the caller's buffers.
+``allreduce`` never writes to the caller's buffers.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ reconfiguration), which fails all queued tasks, even one that the I/O thread is 
 this race, only the thread that dequeues a task may write the result or complete the future. As a result:
 
 - Each future is completed exactly once.
-- An aborted collective never writes to the caller's buffers.
+- An aborted collective never writes to the caller's buffers, unless it is ``InPlace``.
 - Ending a quorum never waits for the network or for a copy.
 
 The quorum's lock is not held while buffers are copied or a future's callbacks run.
