@@ -349,8 +349,8 @@ def test_server_accepts_connections_again_after_running_out_of_file_descriptors(
     def accept_or_fail(listener: socket.socket) -> Any:
         accepted = accept(listener)
         if failures:
-            accepted[0].close()
-            raise failures.pop()
+            with accepted[0]:  # the client must not see the disconnect before the list is empty
+                raise failures.pop()
         return accepted
 
     monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
