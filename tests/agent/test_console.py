@@ -250,6 +250,23 @@ def test_ctrl_c_before_the_workers_start_prints_the_last_line(monkeypatch, capfd
     assert "Received SIGINT" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("level", ["WARNING", "DEBUG"])
+def test_a_misspelled_option_of_prepare_is_not_restarted(start, tmp_path, level):
+    pytest.importorskip("torch")
+    script = (
+        "import os, torch.distributed as dist\n"
+        "from procguard.adapters.torch import prepare\n"
+        "open(f'started-{os.getpid()}', 'w').close()\n"
+        "dist.init_process_group('gloo')\n"
+        "prepare(None, None, None, checkpoint_dri='out')\n"
+    )
+    launcher = start(script, "--max-restarts=3", LOGLEVEL=level).launcher
+    console = launcher.communicate(timeout=120)[1]
+    assert "'checkpoint_dri' is not an option; use checkpoint_dir" in console
+    assert ("\nTraceback" in console) == (level == "DEBUG")
+    assert (launcher.returncode, len(list(tmp_path.glob("started-*")))) == (2, 1)
+
+
 def test_a_clean_run_of_workers_prints_two_lines(start):
     start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
 
@@ -314,7 +331,7 @@ class TestBothKindsOfJob:
             "from procguard.errors import UsageError\nraise UsageError('\\x1b[2J is bad. Use 1')", *options
         )
         error = r"UsageError at train.py:2: \x1b[2J is bad. Use 1 (traceback: <*>)"
-        job.expect(1, "Running <*>", error, "Failed after <time>.<*> Exit code 1.<*>")
+        job.expect(2, "Running <*>", error, "Failed after <time>.<*> Exit code 2.<*>")
         assert 'train.py", line 2' in Path(re.search(r"traceback: (.*)\)", job.console)[1]).read_text()
 
     def test_ctrl_c_prints_no_traceback(self, start, options):

@@ -1,7 +1,8 @@
 """Keeps the tracebacks of Ctrl-C and of ProcGuard's deliberate errors off the console.
 
 An error's traceback goes to a file in the worker's log directory. Its message goes to ``PREFIX-PID.error``,
-from which the agent prints it once for all ranks.
+from which the agent prints it once for all ranks. A ``UsageError`` also gets its exit code, which prevents
+restarts, if no ``Manager`` exists yet to set it.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import json
 import os
 import sys
 import traceback
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
 from types import TracebackType
 
+from .joining import USAGE
 from .locations import is_installed
 
 LOG_NAME, SUFFIX = "traceback.log", ".error"
@@ -21,12 +23,13 @@ LOG_NAME, SUFFIX = "traceback.log", ".error"
 def install(prefix: str) -> None:
     previous, pid, agent = sys.excepthook, os.getpid(), os.getppid()
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    is_quiet = os.environ.get("LOGLEVEL", "").upper() != "DEBUG"
 
-    def excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if isinstance(error, KeyboardInterrupt):
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if is_quiet and isinstance(error, KeyboardInterrupt):
             return
-        is_deliberate = isinstance(error, getattr(sys.modules.get("procguard.errors"), "ProcGuardError", ()))
-        if is_deliberate and error_file and (os.getpid(), os.getppid()) == (pid, agent):
+        is_worker = (os.getpid(), os.getppid()) == (pid, agent)
+        if is_quiet and is_worker and error_file and _is_a(error, "ProcGuardError"):
             with suppress(OSError):
                 _hand_over(
                     error, f"{prefix}-{pid}{SUFFIX}", os.path.join(os.path.dirname(error_file), LOG_NAME)
@@ -34,8 +37,25 @@ def install(prefix: str) -> None:
                 return
         previous(kind, error, trace)
 
-    if os.environ.get("LOGLEVEL", "").upper() != "DEBUG":
-        sys.excepthook = excepthook
+    def excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if _needs_usage_code(error):
+            # torch.distributed's hook collects this output in a buffer, which SystemExit would discard.
+            with redirect_stderr(sys.__stderr__):
+                show(kind, error, trace)
+            raise SystemExit(USAGE)
+        show(kind, error, trace)
+
+    sys.excepthook = excepthook
+
+
+def _is_a(error: BaseException, name: str) -> bool:
+    return isinstance(error, getattr(sys.modules.get("procguard.errors"), name, ()))
+
+
+def _needs_usage_code(error: BaseException) -> bool:
+    is_fatal = getattr(sys, "last_value", None) is error and not hasattr(sys, "ps1")
+    has_manager_hook = getattr(sys.modules.get("procguard.client.uncaught"), "_previous_hook", None)
+    return is_fatal and not has_manager_hook and _is_a(error, "UsageError")
 
 
 def _hand_over(error: BaseException, path: str, log: str) -> None:
