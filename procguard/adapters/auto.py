@@ -17,10 +17,12 @@ from typing import Any
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.system.after_import import after_import
+from procguard.system.logs import once_per_console
 
 __all__ = ["auto_prepare"]
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 def auto_prepare(**options: Any) -> None:

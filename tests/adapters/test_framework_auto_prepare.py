@@ -118,7 +118,7 @@ def test_two_replicas_match_one_plain_process_with_twice_the_batch(script, tmp_p
         patch.chdir(tmp_path)
         runpy.run_path(str(script))
     log = run_job(tmp_path, script)
-    assert log.count("[replica 0] ProcGuard auto-prepare") == 1
+    assert log.count("ProcGuard auto-prepare") == 2  # at the start, and after the kill
 
 
 @pytest.mark.chaos
