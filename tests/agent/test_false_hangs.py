@@ -32,7 +32,8 @@ def train(seconds):
 def test_deleting_the_launchers_temporary_files_causes_no_false_hang_and_a_real_hang_is_detected(run):
     program = FAKE_COLLECTIVES + (
         "train(0.5)\n"
-        "for path in glob.glob('procguard_*'): shutil.rmtree(path)\n"
+        # Rename first, because the hook recreates its files while rmtree runs.
+        "for path in glob.glob('procguard_*'): os.rename(path, 'gone'); shutil.rmtree('gone', True)\n"
         "train(3)\nprint('survived', flush=True)\ntime.sleep(100)"
     )
     output, errors = run(program, "--progress-timeout=2").communicate()
