@@ -37,7 +37,7 @@ from procguard.errors import (
     QuorumAbandoned,
     UsageError,
 )
-from procguard.wire.divergence import StateChecksum
+from procguard.wire.divergence import StateChecksum, has_diverged
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
@@ -288,12 +288,14 @@ class StepMachine:
         """Handle a quorum that failed before it was used. Return whether to request another in this round.
 
         A single-rank replica can simply retry, because it has not computed anything with that quorum. The
-        ranks of a multi-rank replica cannot retry independently, so they fail the step instead.
+        ranks of a multi-rank replica cannot retry independently, so they fail the step instead. A quorum
+        with a diverged member is also kept, because that member leaves, and no later quorum has its error.
         """
         current.broken_quorums += 1
-        if self.is_grouped:
+        retries = not (self.is_grouped or any(map(has_diverged, broken.participants)))
+        if not retries:
             current.fail(CollectiveAborted("the quorum was broken before its use", broken.quorum_id.packed))
-        return not self.is_grouped
+        return retries
 
     def plan(self, current: Round, quorum: Quorum, local: tuple[int, int]) -> RecoveryPlan:
         """Return the recovery plan for ``quorum``: which replicas heal, and which contribute gradients.

@@ -23,6 +23,7 @@ from procguard.adapters.torch import (
     prepare,
 )
 from procguard.errors import ReplicasDiverged
+from procguard.wire.divergence import has_diverged
 from tests.adapters.torch.programs import await_file, distribute, replica, weights
 from tests.adapters.torch.reference import WIDTH, Net, loss_of
 
@@ -134,7 +135,19 @@ def gan(use_procguard=True, mode="plain", index="job", **options):
     }
 
 
-def faulty(fault):
+def delay_the_last_quorum(abort):
+    """Hold the quorum that announces the divergence until replica 1 has left."""
+    install = abort.install
+
+    def install_late(quorum):
+        while any(map(has_diverged, quorum.participants)) and not any(Path().glob("1-0-*.json")):
+            time.sleep(0.2)
+        return install(quorum)
+
+    abort.install = install_late
+
+
+def faulty(fault, slow_peer=False):
     """Train replicas whose states differ as ``fault`` specifies. Return the error, if any."""
     model, own = Net(), {"seen": 0}
     sgd = torch.optim.SGD(model.parameters(), 0.05)
@@ -142,6 +155,8 @@ def faulty(fault):
     manager, _, optimizer, loader = prepare(
         model, sgd, data(True), min_replica_size=2, state_dict=own.copy, load_state_dict=own.update
     )
+    if slow_peer and not replica():
+        delay_the_last_quorum(manager._abort)
     try:
         for count, epoch in enumerate(loader.epochs(EPOCHS)):
             if fault == "own epoch counter":

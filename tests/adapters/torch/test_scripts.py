@@ -93,9 +93,10 @@ def test_a_restarted_replica_that_counts_epochs_with_range_stops_at_the_same_ste
     assert job.results(survivor + restarted) == [scripts.STEPS] * 2
 
 
-def test_both_replicas_raise_an_error_that_names_the_state_key_if_one_keeps_diverging(job):
+@pytest.mark.parametrize("slow_peer", [False, True])
+def test_both_replicas_raise_an_error_that_names_the_state_key_if_one_keeps_diverging(job, slow_peer):
     """After a kill, the script's own epoch counter restarts at 0 and gives the wrong learning rate."""
-    survivor, restarted = with_kill(job, "faulty", fault="own epoch counter")
+    survivor, restarted = with_kill(job, "faulty", fault="own epoch counter", slow_peer=slow_peer)
     peer, result = job.results(survivor + restarted)
     assert peer == result
     assert "'optimizer.param_groups.0.lr'" in result["error"] and "loader.epochs" in result["error"]
