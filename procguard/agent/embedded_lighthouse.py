@@ -21,6 +21,7 @@ from procguard.errors import SignalException, UsageError
 from procguard.lighthouse.epoch_file import EpochFile
 from procguard.system.helper_process import HelperProcess
 from procguard.system.network.addresses import LOOPBACK, is_loopback, reachable_address, resolve
+from procguard.system.signals import HELPER_STOP_SIGNAL
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.wire.codec import try_decode
 from procguard.wire.protocol import Message
@@ -104,7 +105,7 @@ class EmbeddedLighthouse:
                 )
             except OSError as error:
                 raise UsageError(f"cannot start the job's lighthouse: {error}") from None
-            stack.callback(self._helper.close)
+            stack.callback(self._helper.close, HELPER_STOP_SIGNAL)
             self._wait_until_listening(owner, log)
             self._helper.keep_running("the lighthouse", RESTART_DELAY_S)
             self._stack = stack.pop_all()

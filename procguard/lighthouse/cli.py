@@ -41,6 +41,7 @@ from procguard.system.helper_process import linger_after_parent_exit
 from procguard.system.logs import log_output
 from procguard.system.network.webhook import Webhook
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
+from procguard.system.signals import HELPER_STOP_SIGNAL, JOB_WIDE_SIGNALS
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.transport.zmq.key_files import read_server
 from procguard.wire.codec import WIRE
@@ -172,7 +173,7 @@ def _serve(config: LighthouseConfig, owner: str, launch: str) -> None:
         if config.webhook_url:
             alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send
         service = Service(core, transport, state.persist if state else lambda epoch: None, alert=alert)
-        with _stop_signals(transport.wake) as received:
+        with _stop_signals(transport.wake, is_embedded=bool(owner)) as received:
             _log_startup(config, transport, epoch)
             directory = state.path.parent if state else None
             with page_process(config, transport.port, directory):
@@ -235,8 +236,12 @@ def _health_options(config: LighthouseConfig) -> HealthOptions:
 
 
 @contextlib.contextmanager
-def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
-    """Record each SIGINT and SIGTERM in the yielded list, and call ``wake`` for the first one."""
+def _stop_signals(wake: Callable[[], None], *, is_embedded: bool) -> Iterator[list[int]]:
+    """Record each stop signal in the yielded list, and call ``wake`` for the first one.
+
+    Only its launcher stops an embedded lighthouse. Slurm and systemd send SIGTERM to every process of a job,
+    and the replicas then need the lighthouse to agree on their last step.
+    """
     received: list[int] = []
 
     def receive(number: int, frame: object) -> None:
@@ -244,9 +249,9 @@ def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
         if len(received) == 1:
             wake()
 
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (HELPER_STOP_SIGNAL,) if is_embedded else (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, receive)
-    for number in (signal.SIGUSR1, signal.SIGUSR2):  # ignore preemption signals meant for trainers
+    for number in JOB_WIDE_SIGNALS if is_embedded else (signal.SIGUSR1, signal.SIGUSR2):  # meant for trainers
         signal.signal(number, signal.SIG_IGN)
     yield received
 

@@ -86,10 +86,10 @@ class HelperProcess:
 
         self._thread.call(restart_after_exits)
 
-    def close(self) -> None:
-        """Terminate the helper, kill it after a timeout, and wait for it to exit."""
+    def close(self, stop_signal: int = signal.SIGTERM) -> None:
+        """Signal the helper, kill it after a timeout, and wait for it to exit."""
         self._closed.set()
-        self.process.terminate()
+        self.process.send_signal(stop_signal)
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(STOP_TIMEOUT_S)
         self.process.kill()

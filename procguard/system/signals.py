@@ -13,6 +13,8 @@ JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1
 
 ProcGuard's helper processes ignore them, so that they keep running while the trainer shuts down.
 """
+HELPER_STOP_SIGNAL = signal.SIGRTMAX
+"""The signal with which a parent stops a helper that ignores the ``JOB_WIDE_SIGNALS``."""
 
 
 def signal_name(number: int) -> str:

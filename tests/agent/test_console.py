@@ -186,6 +186,22 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     )
 
 
+def test_sigterm_to_every_process_stops_all_nodes_without_further_lines(start):
+    """Slurm and systemd signal the helper processes too, including the lighthouse."""
+    script = REPLICA.replace("weights, 1)", "weights, 1, stop_signals=['SIGTERM'], stop_scope='job')")
+    options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")
+    jobs = [start(script, *options, f"--node-rank={rank}") for rank in range(2)]
+    jobs[0].wait_until_ready(4)
+    launchers = [psutil.Process(job.launcher.pid) for job in jobs]
+    for process in [*launchers, *(child for each in launchers for child in each.children(recursive=True))]:
+        with suppress(psutil.NoSuchProcess):
+            process.terminate()
+    for job in jobs:
+        job.read_until("Stopped at step")
+        job.console = re.sub(r".*Still waiting for local rank.*\n", "", job.console)  # on a busy machine
+        job.expect(143, "Running <*>", "Stopped at step <n> after <time>. No failures<*>")
+
+
 def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
     again = f"import os\nif os.path.exists('fault'):\n    os.remove('fault')\n    {KILL}\n"
     job = start(again + REPLICA, "--replicas=2", "--checkpoint-dir=out").wait_until_ready(2)
