@@ -23,12 +23,10 @@ from procguard.admin.lease import read_lease
 from procguard.transport.zmq.key_files import make_directory
 from tests.deploy.manifests import containers
 from tests.deploy.pods import Pod, skip_reason
-from tests.guard.processes import until
+from tests.guard.processes import START_S, until
 from tests.lighthouse.running import DEADLINE_S, free_ports
 
 pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
-START_S = 3 * DEADLINE_S
-"""The startup timeout. It is long because several trainers import scikit-learn concurrently."""
 TOKEN = "0123456789abcdef"
 INDEX = "batch.kubernetes.io/job-completion-index"
 
@@ -170,10 +168,10 @@ def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreate
     host = start_pod({})
     until(lambda: read_lease(directory), "a lighthouse")
     other = start_pod({})
-    until(lambda: ", 2 replicas" in host.log + other.log, "both replicas train")
+    until(lambda: ", 2 replicas" in host.log + other.log, "both replicas train", START_S)
     host.close()
     replacement = start_pod({})
-    until(lambda: ", 2 replicas" in replacement.log, "the replacement trains")
+    until(lambda: ", 2 replicas" in replacement.log, "the replacement trains", START_S)
     assert [pod.terminate() for pod in (other, replacement)] == [143, 143]
 
     def saved_step():

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.docs.pages import code_blocks
-from tests.guard.processes import until
+from tests.guard.processes import START_S, until
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
 
 torch = pytest.importorskip("torch")
@@ -74,7 +74,7 @@ def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then
         return output.read_text()
 
     launcher, output = terminal(f"PET_MASTER_PORT=29510 {launch}")
-    together = max(until(lambda: epochs(output, 1, 2), "both replicas train"))
+    together = max(until(lambda: epochs(output, 1, 2), "both replicas train", START_S))
     processes = psutil.Process(launcher.pid).children(recursive=True)
     workers = [each for each in processes if each.cmdline()[1:] == ["-u", "train.py"]]
     (victim,) = [each for each in workers if each.environ()["REPLICA_GROUP_ID"] == "1"]
@@ -84,7 +84,7 @@ def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then
     alone = max(until(lambda: epochs(output, 0, 1, after=together), "the survivor continues"))
     assert "SIGKILL" in output_of(failures)
 
-    healed = min(until(lambda: epochs(output, 1, 2, after=alone), "the restarted replica trains"))
+    healed = min(until(lambda: epochs(output, 1, 2, after=alone), "the restarted replica trains", START_S))
     until(lambda: healed in epochs(output, 0, 2), "the survivor ends the same epoch")
     assert epochs(output, 1, 2)[healed] == epochs(output, 0, 2)[healed] > epochs(output, 1, 2)[together]
     assert [each for each in workers if not each.is_running()] == [victim]

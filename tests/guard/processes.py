@@ -19,6 +19,8 @@ from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 MARK = "TEST_OF_PROCESSES"
 DEADLINE_S = 60.0
+START_S = 3 * DEADLINE_S
+"""The deadline for a job to start. Beside other tests, its trainers' imports alone can take 45 s."""
 POLL_S = 0.005
 
 T = TypeVar("T")
@@ -31,9 +33,9 @@ def python(code: str) -> list[str]:
     return [sys.executable, "-S", "-c", code]
 
 
-def until(look: Callable[[], T | None], what: str) -> T:
+def until(look: Callable[[], T | None], what: str, within_s: float = DEADLINE_S) -> T:
     """Poll ``look`` and return its first truthy result. Fail after the deadline."""
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + within_s
     while not (answer := look()):
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         time.sleep(POLL_S)

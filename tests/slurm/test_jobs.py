@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.guard.processes import until
+from tests.guard.processes import START_S, until
 from tests.lighthouse.running import REPOSITORY, Lighthouse
 from tests.slurm.cluster import NODES, missing, running
 from tests.slurm.conftest import Job, Submit
@@ -31,6 +31,7 @@ ENDLESS_JOB = ("train.sbatch", "--steps=1000000")
 
 def wait_until_training(job: Job, replicas: int) -> None:
     """Wait for new log output that shows this many replicas training together."""
+    job.until(lambda: len(job.log_matches(BEGINS)) >= replicas, f"{replicas} replicas start", START_S)
     before = len(job.log)
     job.until(lambda: f", {replicas} replicas" in job.log[before:], f"{replicas} replicas train")
 
@@ -52,7 +53,7 @@ def test_preemption_signal_stops_all_replicas_at_the_same_step_and_the_requeued_
     step, lost = stopped(job, 3)
     assert max(lost) <= 1, "at most one step is lost"
     job.wait_for_requeue()
-    job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts")
+    job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts", START_S)
     assert job.log_matches(BEGINS)[3] == step
     assert job.shown("Restarts") == "1"
     assert "eio_message_socket_accept" not in job.log, "a healthy job does not probe srun"
@@ -62,7 +63,7 @@ def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit)
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches(BEGINS)) == 4, "the worker restarts")
+    job.until(lambda: len(job.log_matches(BEGINS)) == 4, "the worker restarts", START_S)
     wait_until_training(job, 3)
     job.process(2, "procguard-run").kill()
     wait_until_training(job, 2)
@@ -90,7 +91,7 @@ def test_two_slurm_tasks_on_one_node_train_as_two_replicas(submit: Submit) -> No
 
 def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     job = submit("--nodes=1", "train.sbatch", "--steps=200")
-    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends")
+    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends", START_S)
     assert job.shown("ExitCode") == "0:0"
     assert {step for _, step, _, _ in job.log_matches(ENDS)} == {"200"}
 
@@ -233,7 +234,7 @@ def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a
     job = submit("replicas.sbatch")
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts")
+    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts", START_S)
     wait_until_training(job, 3)
     job.signal("USR1")
     job.until(lambda: len(job.log_matches(f".*{ENDS}")) >= 3, "all replicas stop")

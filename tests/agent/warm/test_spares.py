@@ -16,7 +16,7 @@ from procguard.agent.warm import shared_imports
 from procguard.agent.warm.plan import SeatImports
 from procguard.agent.warm.shared_imports import SharedImports
 from tests.agent.conftest import REPOSITORY
-from tests.guard.processes import until
+from tests.guard.processes import START_S, until
 from tests.lighthouse.running import free_ports
 
 PACKAGES = {
@@ -69,7 +69,7 @@ def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, r
         return run(SCRIPT, *options, NODE=name, PYTHONPATH=path, LOGLEVEL="INFO")
 
     def state(name):
-        until((tmp_path / f"{name}.json").exists, f"the worker of node {name}")
+        until((tmp_path / f"{name}.json").exists, f"the worker of node {name}", START_S)
         return json.loads((tmp_path / f"{name}.json").read_text())
 
     nodes = [node("a")]
