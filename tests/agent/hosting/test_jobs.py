@@ -228,7 +228,7 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
         return run(WORKER, *options, f"--node-rank={rank}", arguments=(name,), NODE=name)
 
     first = [node("first", 0)]
-    await_log(first[0], "lighthouse")
+    await_log(first[0], "Started a lighthouse" if mode else "Still waiting for a round")
     second = [node("second", rank) for rank in range(2)]
     assert (second[0].wait(60), "in use" in second[0].stderr.read()) == (2, True)
     assert (second[1].wait(60), "another job" in second[1].stderr.read()) == (2, True)
