@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from datetime import timedelta
 
@@ -248,6 +248,30 @@ def test_allreduce_fails_on_both_ranks_if_they_are_at_different_training_steps(r
     assert any(isinstance(group.errored(), CollectiveMismatch) for group in ranks.groups)
     # A process group records its error before it fails its pending futures, so wait for the futures.
     assert all(isinstance(work.get_future().exception(DEADLINE_S), CollectiveError) for work in works)
+
+
+@pytest.mark.parametrize("steps", [(0, 0), (0, 1)], ids=["same step", "different steps"])
+def test_a_kernel_that_finishes_before_the_announcements_is_delivered_only_if_they_match(
+    ranks, monkeypatch, steps
+):
+    first, second = groups = ranks.warm()
+    values, finished, deliver = [full(0, 1), full(1, 2)], [], nccl.NcclBackend._deliver
+
+    def record(backend, on_complete, problem):
+        finished.append(problem)
+        deliver(backend, on_complete, problem)
+
+    monkeypatch.setattr(nccl.NcclBackend, "_deliver", record)
+    with first._ring._io._using_ring, second._ring._io._using_ring:
+        futures = [groups[rank].allreduce([values[rank]], step=steps[rank]).get_future() for rank in range(2)]
+        until(lambda: finished == [None, None])
+        assert not wait(futures, 0.2).done
+    errors = [future.exception(DEADLINE_S) for future in futures]
+    if steps[0] == steps[1]:
+        assert errors == [None, None] and [each.tolist() for each in values] == [[3, 3], [3, 3]]
+    else:
+        assert all(isinstance(error, CollectiveError) for error in errors)
+        assert [each.tolist() for each in values] == [[1, 1], [2, 2]]
 
 
 def test_a_finished_collective_does_not_block_the_start_of_cuda_graph_capture(ranks):

@@ -195,7 +195,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     def _announce(
         self, quorum: TorchQuorum, announcement: Announcement | InPlace, then: Callable[[], object]
-    ) -> None:
+    ) -> Future[Any] | None:
         def checked(future: Future[Any]) -> None:
             error = future.exception()
             if isinstance(error, CollectiveError):
@@ -204,8 +204,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                 with interpreter_exit.delay():
                     then()
 
-        if quorum.error is None:
-            self._ring.announce(announcement, quorum.config.quorum_id, checked)
+        if quorum.error is not None:
+            return None
+        return self._ring.announce(announcement, quorum.config.quorum_id, checked).get_future()
 
     def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> TorchQuorum:
         # Abort the ring when the quorum ends, so that peers find out. Gloo and NCCL do not notify peers.
@@ -315,11 +316,11 @@ class ProcessGroupNCCL(TorchProcessGroup):
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch ``task`` immediately, without waiting for the neighbor's announcement.
 
-        Launching from the caller's thread keeps the kernel order deterministic across NCCL communicators. If
-        the announcements turn out to differ, the kernel is aborted and ``confirm`` fails.
+        Launching from the caller's thread keeps the kernel order deterministic across NCCL communicators.
+        The result does wait, because a mismatched kernel can finish first if the sizes are equal. If the
+        announcements differ, the kernel is aborted and ``confirm`` fails.
         """
-        self._announce(quorum, announcement, lambda: None)
-        return quorum.submit(task)
+        return quorum.submit(task, self._announce(quorum, announcement, lambda: None))
 
 
 def _barrier(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:

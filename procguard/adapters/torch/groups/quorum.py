@@ -10,8 +10,9 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from procguard.adapters.collective.fenced_group import GroupQuorum, QuorumConfig, Task
 from procguard.adapters.torch.groups.completion import OnComplete
@@ -61,12 +62,15 @@ class TorchQuorum(GroupQuorum):
                 return
         backend.close()
 
-    def submit(self, task: Task) -> WaitHandles:
-        """Start a collective. Its future fails immediately if the quorum has ended."""
-        self.register(task)
-        return self.launch(task)
+    def submit(self, task: Task, check: Future[Any] | None = None) -> WaitHandles:
+        """Start a collective. Its future fails immediately if the quorum has ended.
 
-    def launch(self, task: Task) -> WaitHandles:
+        The result is delivered only after ``check`` has succeeded. The check must fail if the quorum ends.
+        """
+        self.register(task)
+        return self.launch(task, check)
+
+    def launch(self, task: Task, check: Future[Any] | None = None) -> WaitHandles:
         """Start a task that has already been registered. With a single replica, it completes immediately."""
         problem: Exception | None = None
         with self._launch_lock:
@@ -76,14 +80,16 @@ class TorchQuorum(GroupQuorum):
                 backend, payload = self._backend, task.payload
             if backend is not None:
                 try:
-                    return backend.allreduce(payload, partial(self._on_complete, task))
+                    return backend.allreduce(payload, partial(self._on_complete, task, check))
                 except Exception as raised:  # noqa: BLE001 # reported through the task's future
                     problem = without_frames(raised)
-        self._on_complete(task, problem)
+        self._on_complete(task, check, problem)
         return WaitHandles()
 
-    def _on_complete(self, task: Task, problem: Exception | None) -> None:
+    def _on_complete(self, task: Task, check: Future[Any] | None, problem: BaseException | None) -> None:
         """A failure ends the quorum, because this rank is then out of sync."""
+        if problem is None and check is not None:
+            problem = check.exception()
         if problem is None:
             self.finish(task)
         elif isinstance(problem, CollectiveError):
