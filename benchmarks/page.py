@@ -20,6 +20,7 @@ HERE = Path(__file__).parent
 NOTES = HERE / "document" / "notes"
 DOCS = HERE.parent / "docs"
 SUMMARY = re.compile(r"(?<=<!-- written by make bench -->\n).*?(?=<!-- -->)", re.DOTALL)
+RANGE_WORDS = {"README.md": "to", "README.zh-CN.md": "至"}
 
 
 def generated() -> dict[Path, str]:
@@ -30,7 +31,7 @@ def generated() -> dict[Path, str]:
     files = {DOCS / "benchmarks.md": markdown.render((NOTES / "page.md").read_text("utf-8"), reports)}
     for readme in HERE.parent.glob("README*.md"):
         template = NOTES / readme.name.replace("README", "headline")
-        table = markdown.render(template.read_text("utf-8"), reports).strip()
+        table = markdown.render(template.read_text("utf-8"), reports, RANGE_WORDS[readme.name]).strip()
         files[readme] = f"{table}\n".join(SUMMARY.split(readme.read_text("utf-8")))
     return files
 

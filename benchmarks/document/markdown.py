@@ -17,7 +17,7 @@ Json = Mapping[str, Any]
 PLACEHOLDER = re.compile(r"\{\{(.+?)\}\}")
 
 
-def render(template: str, reports: Mapping[str, Json | None]) -> str:
+def render(template: str, reports: Mapping[str, Json | None], range_word: str = "to") -> str:
     """Replace all placeholders. ``reports`` has None for a benchmark that has not been run."""
 
     def replace(match: re.Match[str]) -> str:
@@ -30,8 +30,8 @@ def render(template: str, reports: Mapping[str, Json | None]) -> str:
         if not selector:
             return _origin(report)
         if selector[-1] == "#":
-            return result({**find(report, *selector[:-1]), "unit": ""})
-        return _table(report) if selector == ["*"] else result(find(report, *selector))
+            return result({**find(report, *selector[:-1]), "unit": ""}, range_word)
+        return _table(report) if selector == ["*"] else result(find(report, *selector), range_word)
 
     return PLACEHOLDER.sub(replace, template)
 
@@ -50,7 +50,7 @@ def find(report: Json, name: str, *qualifiers: str) -> Json:
     return found[0]
 
 
-def result(case: Json) -> str:
+def result(case: Json, range_word: str = "to") -> str:
     """Format the median, or the range if there is no median, and any trials that were cut off."""
     if not case["n"]:
         return f"not within {case['limit_s']:g} s"
@@ -58,7 +58,8 @@ def result(case: Json) -> str:
     unit = case["unit"]
     if unit == "ms" and values[0] >= 1000:
         values, unit = [value / 1000 for value in values], "s"
-    text = f"{' to '.join(dict.fromkeys(map(number, values)))} {unit}".replace(" %", "%").strip()
+    numbers = f" {range_word} ".join(dict.fromkeys(map(number, values)))
+    text = f"{numbers} {unit}".replace(" %", "%").strip()
     if cut_off := case.get("cut_off"):
         text += f" ({cut_off} of {cut_off + case['n']} not within {case['limit_s']:g} s)"
     return text
