@@ -79,6 +79,8 @@ FD_WARNING_FRACTION = 0.9
 FD_CHECK_INTERVAL_S = 1.0
 ALLOW_LIST_CHECK_INTERVAL_S = 1.0
 CACHED_MEMBERS_MAX = 100_000
+READ_AHEAD_MAX = 4096
+"""How many requests may precede a disconnect, so that a flood cannot delay it indefinitely."""
 SHARED_BYTES_MIN = 1 << 14
 """Frames of at least this size share one buffer when they are sent to several peers."""
 
@@ -148,6 +150,8 @@ class ZmqLighthouseTransport:
             self._sources.append((self._authenticator.socket, self._serve_auth_requests))
         self._ready: dict[Socket | int, int] | None = None
         """The poll result that ``wait`` passes to the next ``drain``. If None, ``drain`` polls by itself."""
+        self._read_ahead: list[Inbound] = []
+        """The events that were read but exceeded the last ``drain``'s limit."""
 
     def _bind_notice_port(self, bind: str, port: int) -> int:
         """Bind the notification port, preferably ``port + 1``, which members try by default."""
@@ -171,7 +175,7 @@ class ZmqLighthouseTransport:
 
     def _poll(self, timeout_s: float) -> dict[Socket | int, int]:
         has_input = self._notices.has_input()
-        ready = dict(self._poller.poll(0 if has_input else milliseconds(timeout_s)))
+        ready = dict(self._poller.poll(0 if has_input or self._read_ahead else milliseconds(timeout_s)))
         if has_input:
             ready[self._notices_fd] = _POLLIN
         if self._wakeup_fd in ready:
@@ -179,7 +183,7 @@ class ZmqLighthouseTransport:
         return ready
 
     def drain(self, count_max: int) -> list[Inbound]:
-        arrived: list[Inbound] = []
+        arrived = self._read_ahead
         if self._authenticator:
             self._check_allow_list(self._authenticator, arrived)
         self._check_descriptors(arrived)
@@ -190,7 +194,8 @@ class ZmqLighthouseTransport:
             if source in ready:
                 take(arrived, count_max)
         self._sources.rotate()  # round-robin, so that one busy socket cannot starve the others
-        return arrived
+        self._read_ahead = arrived[count_max:]
+        return arrived[:count_max]
 
     def _read_requests(self, arrived: list[Inbound], count_max: int) -> None:
         recv, add = self._router.recv, arrived.append
@@ -260,19 +265,26 @@ class ZmqLighthouseTransport:
             self._check_allow_list(self._authenticator, arrived)
 
     def _read_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
-        add = arrived.append
+        events: list[Inbound] = []
+        add, has_disconnect = events.append, False
         for payload, is_part in self._notices.receive(count_max - len(arrived)):
             text = payload.bytes
             if text[:1] == b"\1":
                 add(Subscribed(text[1:]))
             elif text[:1] == b"\0":
                 add(Unsubscribed(text[1:]))
+                has_disconnect = True
             elif is_part:
                 continue
             elif self._authenticator is None or self._authenticator.find(str(payload.get("User-Id"))):
                 add(OneWayFrame(text))
             else:
                 add(_revoked_key_event(str(payload.get("User-Id"))))
+        if has_disconnect:
+            # A dead member's last heartbeat may still be queued on its other connection. If it followed the
+            # disconnect, the member would count as recovered until its heartbeat timeout.
+            self._read_requests(arrived, len(arrived) + READ_AHEAD_MAX)
+        arrived += events
 
     def _read_handshake_failures(self, arrived: list[Inbound], count_max: int) -> None:
         with suppress(zmq.Again):

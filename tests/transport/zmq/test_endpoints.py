@@ -400,6 +400,25 @@ def test_a_topic_with_many_subscribers_causes_one_subscribe_and_one_unsubscribe_
     assert not lighthouse._notices._subscribers
 
 
+@pytest.mark.parametrize("events_per_read", [1, 100])
+def test_a_queued_frame_is_reported_before_the_disconnect_of_its_sender(lighthouse, member, events_per_read):
+    member.listen(lighthouse.notice_port, (b"topic",))
+    arrived(lighthouse, Subscribed(b"topic"))
+    peer = introduce(lighthouse, member)
+    member.send(b"last heartbeat")
+    assert lighthouse._router.poll(DEADLINE_S * 1000)
+    member.close()
+    found, deadline = [], time.monotonic() + DEADLINE_S
+    while Unsubscribed(b"topic") not in found:
+        assert time.monotonic() < deadline
+        lighthouse.wait(0.1)
+        lighthouse._ready.pop(lighthouse._router, None)  # as if the frame had arrived just after the poll
+        batch = lighthouse.drain(events_per_read)
+        assert len(batch) <= events_per_read
+        found += batch
+    assert found == [Frame(peer, b"last heartbeat"), Unsubscribed(b"topic")]
+
+
 def test_an_oversized_frame_cuts_off_its_sender_without_affecting_other_members(
     lighthouse, member, raw_socket
 ):
