@@ -186,9 +186,13 @@ def test_without_proactive_recovery_a_suspended_peer_causes_a_collective_timeout
 ) -> None:
     """The survivors receive no failure notification."""
     job = jobs["stop", False]
-    for survivor in job.survivors:
-        assert survivor.events("told") == []
-        assert "took longer than 1.5 s" in survivor.log.read_text()
+    assert [survivor.events("told") for survivor in job.survivors] == [[], []]
+    # The first survivor to time out aborts the collective, which can fail the other's before its own timeout.
+    logs = [survivor.log.read_text() for survivor in job.survivors]
+    assert any("took longer than 1.5 s" in log for log in logs), job.tail()
+    assert all(re.search("will not commit: .*(took (longer|too long)|closed its)", log) for log in logs), (
+        job.tail()
+    )
 
 
 README = REPOSITORY / "examples" / "ddp_proactive" / "README.md"

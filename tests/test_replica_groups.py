@@ -80,7 +80,9 @@ def test_when_one_rank_is_killed_its_whole_group_exits_and_rejoins_after_a_resta
     victim.inject_signal(signum)
     assert job.await_notifications(victim, survivors) == {f"{expected_cause} (rank {rank})"}
     assert other.exit_code() == LOST_PEERS
-    assert f"ReplicaGroupLost: replica group 1 has failed ({expected_cause} (rank {rank}))" in other.log
+    # Python writes an exception's type and message separately, so another thread may log between them.
+    assert "errors.ReplicaGroupLost" in other.log
+    assert f": replica group 1 has failed ({expected_cause} (rank {rank})); restart" in other.log
     agent.await_training("0")
     agent.start("1")
     agent.await_training("0", "1")
