@@ -129,7 +129,7 @@ release-check: $(INTEGRATIONS_READY)
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
 .PHONY: test-cuda
 test-cuda: $(CUDA)/.ready
-	$(CUDA)/bin/python -m tests.cuda -q -n 2 --dist loadfile
+	$(CUDA)/bin/python -m tests.cuda -q $(PARALLEL)
 	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
 $(CUDA)/.torch-ready:
