@@ -69,8 +69,14 @@ manager.shutdown()
 
 def reference(steps: int) -> list[float]:
     """Return the weights of one plain PyTorch process."""
+    import torch
+
     made: dict[str, Any] = {}
-    exec(SETUP, made)
+    dtype = torch.get_default_dtype()
+    try:
+        exec(SETUP, made)
+    finally:
+        torch.set_default_dtype(dtype)  # the tests call this in a process that they share
     model, optimizer, features, targets = (
         made[name] for name in ("model", "optimizer", "features", "targets")
     )
