@@ -66,7 +66,15 @@ class _Communicator:
 class Fabric:
     """The simulated data network between trainers."""
 
-    def __init__(self, clock: VirtualClock, random: Random, gray_state: GrayState | None = None) -> None:
+    def __init__(
+        self,
+        clock: VirtualClock,
+        random: Random,
+        gray_state: GrayState | None = None,
+        *,
+        compares_checksums: bool = True,
+    ) -> None:
+        self.compares_checksums = compares_checksums
         self.gray_state = gray_state or GrayState()
         self.groups: dict[str, SimGroup] = {}
         """The process groups by handle."""
@@ -131,6 +139,7 @@ class SimGroup:
     Attributes:
         aborting: Called before each abort that the fence orders.
         configuring: Called before each quorum is configured.
+        unfinished_comparison: The ID of the quorum in which a comparison is pending or has failed, or 0.
     """
 
     checks_steps = accepts_probes = True
@@ -149,6 +158,8 @@ class SimGroup:
         self.aborting: Callable[[int], None] = lambda quorum_id: None
         self.configuring: Callable[[int], None] = lambda quorum_id: None
         self.has_left = False
+        self.compares_checksums = fabric.compares_checksums
+        self.unfinished_comparison = 0
         self._handle = handle
         self._operations = 0
         self._works: list[SimWork] = []
@@ -207,6 +218,13 @@ class SimGroup:
         if len(operation.parts) == len(communicator.handles) and not self.fabric.is_split(communicator):
             self._complete(communicator, operation)
         return work
+
+    def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
+        """Compare by sum. The negative step makes the operation mismatch a gradient's all-reduce."""
+        total, self.unfinished_comparison = Gradient(checksum), self.present
+        self.allreduce([total], step=-step).wait(timeout)
+        self.unfinished_comparison = 0
+        return total.value == checksum * len(self.fabric.communicators[self.present].handles)
 
     def _complete(self, communicator: _Communicator, operation: _Operation) -> None:
         total = sum(buffer.value for buffer, _ in operation.parts.values())

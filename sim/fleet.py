@@ -80,7 +80,10 @@ class Fleet:
         seed = schedule.seed
         self.network = Network(self.clock, Random(f"network {seed}"))
         chance = Random(f"fabric {seed}")
-        fabrics = [Fabric(self.clock, chance, self.gray_state) for _ in range(schedule.ranks)]
+        fabrics = [
+            Fabric(self.clock, chance, self.gray_state, compares_checksums=schedule.compares_directly)
+            for _ in range(schedule.ranks)
+        ]
         group_networks = GroupNetworks(self.clock, Random(f"groups {seed}"), self._path)
         numbers = numbering()
         self.worlds = {

@@ -304,8 +304,8 @@ class NothingLost:
 class FencedAborts:
     """Aborts hit only the quorum that they name, always have a reason, and are never missed.
 
-    Valid reasons are a member's exit, this replica's eviction or exclusion, a failed step, or a request to
-    regroup.
+    Valid reasons are a member's exit, this replica's eviction or exclusion, a failed step, an unfinished
+    state comparison, or a request to regroup.
 
     An abort is required if a notification names a member of the current or upcoming quorum and comes from a
     lighthouse that is not older than the quorum, whichever of the two arrives first. A member that left
@@ -329,6 +329,7 @@ class FencedAborts:
             return
         replica = process.replica
         failed = replica is not None and replica._round is not None and replica._round.error is not None
+        failed = failed or process.pg.unfinished_comparison == quorum_id
         is_over = any(p.incarnation <= over.get(p.replica_id, p.incarnation._replace(epoch=-1))
                       for p in current.participants)  # fmt: skip
         regrouped = current.formation and (named.epoch, current.formation) <= process.regrouped

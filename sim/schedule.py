@@ -34,6 +34,7 @@ QUICK_STEPS_S = (0.02, 0.1)
 QUICK = 0.2
 EVALUATES, EVALUATE_EVERY = 0.5, 5
 GROUPS = 0.2
+COMPARES_DIRECTLY = 0.8
 EXTRA_COLLECTIVES = 0.2
 GRAY = 0.3
 """The share of schedules, other than gentle ones, that also have a gray failure."""
@@ -157,6 +158,8 @@ class Schedule:
     next_lease_s: float | None = None
     """The standing lease after a lighthouse restart, if it changes."""
     gray: GrayFault | None = None
+    compares_directly: bool = False
+    """Whether the process group compares state checksums. Otherwise, each comparison requests a quorum."""
 
     @property
     def longest_lease_s(self) -> float:
@@ -201,6 +204,7 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
         faults=_faults(random, names, min_replicas),
         never_reuse=names[:1] if standing.random() < NO_REUSE_PROBABILITY else (),
         check_state_every=standing.choice([0, 5, 20]),
+        compares_directly=Random(f"compares {seed}").random() < COMPARES_DIRECTLY,
     )
     if len(names) >= 2 * MEMBERS_A_JOB_MIN and standing.random() < SEVERAL_JOBS:
         most = min(JOBS_MAX, len(names) // MEMBERS_A_JOB_MIN)
@@ -350,7 +354,7 @@ def mass_crash(members: int, dying: int, seed: int = 1) -> Schedule:
 
 def undisturbed(members: int, seed: int = 1) -> Schedule:
     """Return a schedule with a reliable network and no faults."""
-    base = gentle(schedule_of(seed, members, members), Random(0))
+    base = replace(gentle(schedule_of(seed, members, members), Random(0)), compares_directly=False)
     return replace(
         base, faults=(), step_s=0.5, check_state_every=5, evaluate_every=0, is_gentle=False, jobs=1, ranks=1
     )

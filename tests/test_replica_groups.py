@@ -170,3 +170,21 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS
         agent.await_training("0", "1")
+
+
+def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outage(tmp_path: Path) -> None:
+    with Job(tmp_path) as job:
+        agent = Agent(job, PROCGUARD_CHECK_STATE_EVERY="3")
+        agent.start("0", "1")
+        agent.await_training("0", "1")
+        agent.await_listeners()
+        job.until(lambda: job.snapshot().jobs[0].quorum.stands, "the quorum is reused")
+        agent.await_training("0", "1")
+        job.kill_lighthouse()
+        trainer = agent.groups["0"][0]
+        seen = len(trainer.events_of("step"))
+        job.until(lambda: len(trainer.events_of("step")) >= seen + 20, "20 steps have run without it")
+        assert all(step["committed"] for step in trainer.events_of("step")[seen:])
+        job.start_lighthouse()
+        agent.await_training("0", "1")
+        job.check()

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from procguard.wire.messages import Divergence
 from sim.fleet import Fleet, run
 from sim.member import TrainerProcess
@@ -37,9 +39,23 @@ def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() ->
     assert result.commits > 4 * 1_000
 
 
-def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_not_spread() -> None:
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("begins_at", [4.0, 4.1, 4.2])
+def test_a_lighthouse_outage_delays_no_step_although_comparisons_are_due(ranks, begins_at) -> None:
+    base = replace(undisturbed(3), step_s=STEP_S, ranks=ranks, compares_directly=True, length_s=12.0)
+    base = replace(base, settings=base.settings._replace(standing_lease_s=45.0))
+    outage = Fault(begins_at, Kind.LIGHTHOUSE_PAUSE, (), 6.0, 0.0, "stop")
+    result = run(replace(base, faults=(outage,)))
+    assert result.violations == []
+    assert result.commits > 0.97 * run(base).commits
+
+
+@pytest.mark.parametrize("compares_directly", [False, True])
+def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_not_spread(
+    compares_directly,
+) -> None:
     """The corrupted replica must reload its state from a peer before any of its gradients is used."""
-    fleet = Fleet(replace(undisturbed(3), step_s=STEP_S))
+    fleet = Fleet(replace(undisturbed(3), step_s=STEP_S, compares_directly=compares_directly))
     (checker,) = fleet.checkers.values()
     commits = checker.commits
     found: list[tuple[str, Divergence]] = []
@@ -59,3 +75,20 @@ def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_n
     assert fleet.run().violations == []
     expected = Divergence(flipped[0], ("m01",), ("m00", "m02"), ("m01",))
     assert sorted(found) == [("m00", expected), ("m01", expected), ("m02", expected)]
+
+
+def test_a_bit_flip_in_one_rank_is_healed_although_the_other_ranks_compare_equal() -> None:
+    base = replace(undisturbed(3), step_s=STEP_S, ranks=2, compares_directly=True, length_s=5.0)
+    fleet = Fleet(replace(base, settings=base.settings._replace(standing_lease_s=45.0)))
+    (checker,) = fleet.checkers.values()
+    commits, found = checker.commits, []
+
+    def commit_and_flip_bit(process, quorum_id):
+        commits(process, quorum_id)
+        if process.label.startswith("m01.1#") and process.replica.current_step() == 30:
+            process.weights ^= 1 << 7
+
+    checker.commits = commit_and_flip_bit
+    checker.diverged = lambda process, divergence: found.append(divergence)
+    assert fleet.run().violations == []
+    assert found == [Divergence(30, ("m01",), ("m00", "m02"), ("m01",))] * 6

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 try:
-    import numpy  # noqa: F401  # imported first, for a clear error if it is missing
+    import numpy as np  # imported first, for a clear error if it is missing
 except ModuleNotFoundError as error:
     if error.name != "numpy":
         raise
@@ -38,6 +38,7 @@ from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.network.peer_ports import bind_address, listen
 
 BACKLOG = 128
+COMPARISON_DIGEST = 1  # distinguishes a comparison from an all-reduce of the same size
 SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread exits within a millisecond unless it is in a DNS lookup
 
 RingWork = GroupWork[RingQuorum]
@@ -53,6 +54,8 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         host: the address at which peers reach this rank.
         port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
+
+    compares_checksums = True
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None, port: int = 0) -> None:
         super().__init__(timeout, host)
@@ -118,6 +121,13 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         """
         self._check_not_forked()
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
+
+    def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
+        """See ``ProcessGroup.compare_checksums``."""
+        own = np.array([checksum], np.uint64).view(np.int64)
+        bounds = np.concatenate([own, ~own])  # the maximum of the complements gives the minimum
+        self.announce(InPlace(step, "max", COMPARISON_DIGEST, [bounds]), None, None).wait(timeout)
+        return bool(bounds[0] == ~bounds[1])
 
     def announce(
         self,

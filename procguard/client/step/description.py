@@ -20,6 +20,7 @@ from procguard.wire.messages import Participant, Quorum
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
 _WANTS_REPEAT = b"\n" * 32 + b"\x04"
+_COMPARES = b"\n" * 31 + b"\x05"  # starts a line, so its separator is the 32nd newline
 _STEP_CHECK_MARKER = b"\n"
 
 
@@ -49,7 +50,8 @@ class Description(NamedTuple):
         lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
         checks_steps = text.endswith(_STEP_CHECK_MARKER)
         repeats, lines = lines.endswith(_WANTS_REPEAT), lines.removesuffix(_WANTS_REPEAT)
-        named = lines.removesuffix(_ABSTAINS).decode(errors="replace").split("\n")
+        settings, compares, _ = lines.removesuffix(_ABSTAINS).partition(_COMPARES)
+        named = settings.removesuffix(b"\n" if compares else b"").decode(errors="replace").split("\n")
         return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)
 
 
@@ -75,6 +77,17 @@ def wants_repeat(quorum: Quorum) -> bool:
 
 def all_check_steps(quorum: Quorum) -> bool:
     return all(Description.from_participant(each).checks_steps for each in quorum.participants)
+
+
+def comparison_line(every: int) -> str:
+    """Return the last line of a replica that can compare checksums with its peers, every ``every`` steps."""
+    return f"{_COMPARES.decode()}{every}"
+
+
+def all_compare(quorum: Quorum) -> bool:
+    """Return whether all members have the same ``comparison_line``."""
+    periods = {each.data.partition(_COMPARES)[2].partition(b"\n")[0] for each in quorum.participants}
+    return len(periods) == 1 and b"" not in periods
 
 
 def quorum_secret(quorum: Quorum, group_rank: int) -> bytes:

@@ -35,7 +35,7 @@ from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepO
 from procguard.client.step.process_group import ProcessGroup, Work, as_process_group
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.state_check import StateCheck
-from procguard.client.step.stop import scope_of
+from procguard.client.step.stop import STOP_POLL_S, scope_of
 from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
 from procguard.client.step.work import ManagedWork, timeout_or_default
 from procguard.errors import (
@@ -54,7 +54,6 @@ from procguard.wire.messages import Failure, Phase, Quorum, StopScope
 _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-STOP_POLL_S = 0.25
 VOTE_TIMEOUT_FACTOR = 2
 """The timeout of the commit vote among a replica's ranks, as a multiple of the collective timeout.
 
@@ -132,6 +131,7 @@ class StepDriver:
             host,
             self._state_check.report,
             self._recorder,
+            self._state_check.every,
         )
         self._quorum_thread = start_worker("procguard-quorum")
 
@@ -267,7 +267,9 @@ class StepDriver:
         if self._heal_check is not None and self._heal_check.has_failed:
             return DIVERGED
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
-        if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
+        if comparison is None and not self._state_check.is_due(step):
+            return None
+        if self._is_alone() and not self._formation.compares_directly:
             return None
         last = self._machine.round
         if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):

@@ -17,10 +17,18 @@ from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.catch_up import observers_of, plan_transfer
-from procguard.client.step.description import Description, all_check_steps, difference, quorum_secret
+from procguard.client.step.description import (
+    Description,
+    all_check_steps,
+    all_compare,
+    comparison_line,
+    difference,
+    quorum_secret,
+)
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.heal_transfer import fetch_state
 from procguard.client.step.machine import Round, StepMachine
+from procguard.client.step.peer_check import PeerCheck
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.restart import check_restart
@@ -37,7 +45,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.divergence import append_checksum
+from procguard.wire.divergence import DIVERGED, append_checksum
 from procguard.wire.messages import (
     BROKEN_QUORUM_MULTIPLIER,
     Divergence,
@@ -67,6 +75,7 @@ class Formation:
     Args:
         host: the address at which peers reach this machine.
         on_divergence: called for each quorum with the replicas whose state checksums differ, or None.
+        check_state_every: the number of steps between periodic state comparisons, or 0 for none.
     """
 
     def __init__(
@@ -81,6 +90,7 @@ class Formation:
         host: str,
         on_divergence: Callable[[Divergence | None], None] = lambda divergence: None,
         recorder: StepRecorder | None = None,
+        check_state_every: int = 0,
     ) -> None:
         self._recorder = recorder or StepRecorder(0.0, 0.0, accepts_probes=False)
         self._quarantine_reason = ""
@@ -97,10 +107,14 @@ class Formation:
         self._state = state
         self._host = host
         self._on_divergence = on_divergence
+        self._check_state_every = check_state_every
+        self._peer_check = PeerCheck(machine, membership, pg, abort, phases)
         self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
         """Whether every member's backend can verify that all members of a collective are at the same step."""
+        self.compares_directly = False
+        """Whether every member's backend can compare state checksums, and does so at the same steps."""
         self._request_count = 0
         self._last_checked_quorum: Quorum | None = None
         self._configured_quorum_id = 0
@@ -119,6 +133,8 @@ class Formation:
 
         Set ``abstains`` if this replica will contribute no gradients to the step.
         """
+        if self._pg.compares_checksums:
+            lines = [*lines, comparison_line(self._check_state_every)]
         return Description(lines, self._pg.checks_steps, self._nonce, abstains, wants_repeat).encode()
 
     def run(self, current: Round) -> None:
@@ -127,6 +143,7 @@ class Formation:
         Raises errors that another step cannot fix, such as a quorum timeout, ``JobFinished`` or
         ``ReplicaQuarantined``.
         """
+        self._compare_states(current)
         if self._abort.was_aborted(self._configured_quorum_id) and not self._state.progress.commit_failures:
             current.broken_quorums = 1  # after an abort, make the lighthouse assign a new quorum ID
         while True:
@@ -174,6 +191,15 @@ class Formation:
             self._machine.stop.request(StopScope(error.stops), error.reason)
         else:
             self._transfer(current, current.quorum)
+
+    def _compare_states(self, current: Round) -> None:
+        quorum, state_sum, step = current.compares_in, current.state_sum, self._state.progress.step
+        if quorum is None or state_sum is None or not self.compares_directly:
+            return
+        # Only a quorum tells the peers that this replica has diverged permanently or has loaded a checkpoint.
+        if state_sum != DIVERGED and state_sum.healed_at != step:
+            is_confirmed = self._peer_check.confirms(quorum, step, state_sum.sums[0])
+            current.can_reuse = is_confirmed and current.can_reuse_if_equal
 
     def _request_for_step(self, current: Round) -> Quorum:
         while observers_of(quorum := self._request(current)):
@@ -235,13 +261,14 @@ class Formation:
         )
 
     def _request(self, current: Round) -> Quorum:
+        timeout_s = current.timeout.total_seconds()
+        can_reuse = current.can_reuse and not current.broken_quorums
+        if can_reuse and current.compares_in is not None and not self._machine.is_grouped:
+            current.number = self._request_count
+            return current.compares_in
         self._request_count += 1
         current.number = self._request_count
         self._nonce = secrets.token_hex(16) if self._authenticates else ""
-        timeout_s, can_reuse = (
-            current.timeout.total_seconds(),
-            current.can_reuse and not current.broken_quorums,
-        )
         for _ in range(self._options.quorum_retries):
             try:
                 return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
@@ -301,6 +328,7 @@ class Formation:
             else:
                 self._configured_quorum_id = quorum_id
                 self.checks_steps = all_check_steps(quorum)
+                self.compares_directly = all_compare(quorum)
         return True
 
     def _failed_to_connect(self, current: Round, quorum: Quorum, error: CollectiveError) -> None:

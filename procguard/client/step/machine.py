@@ -102,6 +102,10 @@ class Round:
     """The checksum of this replica's state, if the replicas compare their states in this round."""
     can_reuse: bool = False
     """Whether this rank can reuse the last quorum. All ranks of the replica must agree."""
+    compares_in: Quorum | None = None
+    """The last quorum, if it is standing and its members compare their states in this round."""
+    can_reuse_if_equal: bool = False
+    """The value of ``can_reuse`` once that comparison has found no difference."""
     allows_standing_quorum: bool = True
     """False if several replicas committed the last step without an all-reduce. See ``next_round``."""
     waits_for_quorum: bool = False
@@ -249,10 +253,13 @@ class StepMachine:
         )
         if last is not None and last.has_committed and last.quorum is not None:
             current.allows_standing_quorum = last.has_reduced or len(last.quorum.participants) == 1
-            is_unchanged = terms == last.terms and state_sum is None
-            current.can_reuse = (
-                current.allows_standing_quorum and is_valid and is_unchanged and last.quorum.formation > 0
-            )
+            is_standing = current.allows_standing_quorum and last.quorum.formation > 0
+            is_reusable = is_standing and is_valid and terms == last.terms
+            if state_sum is None:
+                current.can_reuse = is_reusable
+            elif is_standing:
+                # A rank compares even if it cannot reuse the quorum, because its peers may wait for it.
+                current.compares_in, current.can_reuse_if_equal = last.quorum, is_reusable
             if current.can_reuse and not self.is_grouped:
                 current.standing = True
                 current.number, current.quorum, current.plan = last.number, last.quorum, last.plan

@@ -56,6 +56,8 @@ class ProcessGroup(ABC):
     """
     confirms_steps = False
     """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
+    compares_checksums = False
+    """Whether ``compare_checksums`` is implemented. Otherwise, state comparisons need the lighthouse."""
 
     @abstractmethod
     def handle(self) -> str:
@@ -108,6 +110,14 @@ class ProcessGroup(ABC):
         Called only if ``confirms_steps`` is True and every replica's backend sets ``checks_steps``.
         """
         return None
+
+    def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
+        """Return whether all ranks passed the same unsigned 64-bit ``checksum``. Blocks.
+
+        Called on a background thread, before the collectives of ``step``. Raises ``CollectiveError`` on
+        failure, abort or timeout.
+        """
+        raise NotImplementedError
 
     def authenticate(self, secret: bytes) -> None:  # noqa: B027  # optional
         """Require peers to prove that they know ``secret`` in the next ``configure``."""

@@ -1,9 +1,9 @@
 """Detects diverged replicas by periodically comparing checksums of their training state.
 
 Each replica computes its checksum on the training thread at the start of a step, when the previous step's
-updates are complete. It sends the checksum with its quorum request. The quorum carries all members'
-checksums, and each replica compares them. A diverged replica can then *heal* by loading a peer's state (see
-``heal_plan``).
+updates are complete. Unless ``peer_check`` finds all checksums equal, the replica sends its own with a quorum
+request. The quorum carries all members' checksums, and each replica compares them. A diverged replica can
+then *heal* by loading a peer's state (see ``heal_plan``).
 
 A retried step recomputes the checksum, because the replica may have healed during the failed attempt.
 """
@@ -51,7 +51,7 @@ class StateCheck:
         excluded_keys: Collection[str] = (),
         device_sums: DeviceSums = _unsupported_device_sums,
     ) -> None:
-        self._every = every
+        self.every = every
         self._heal_on_divergence = heal_on_divergence
         self._excluded_keys = (*BATCH_NORM_KEYS, *excluded_keys)
         self._device_sums = device_sums
@@ -62,7 +62,7 @@ class StateCheck:
         self._excluded_keys = (*self._excluded_keys, *names)
 
     def is_due(self, step: int) -> bool:
-        return bool(self._every and step and step % self._every == 0)
+        return bool(self.every and step and step % self.every == 0)
 
     def checksum_if_due(self, step: int, state: Callable[[], Any]) -> StateChecksum | None:
         """Return the checksum of ``state()``, or None if no check is due at ``step``."""

@@ -13,6 +13,7 @@ from procguard.errors import UsageError
 from procguard.wire.messages import Quorum, StopScope
 
 REASON_MAX = 1024
+STOP_POLL_S = 0.25
 _SCOPES = {"group": StopScope.GROUP, "job": StopScope.JOB}
 _NO_REQUEST = (StopScope.NONE, "")
 

@@ -34,6 +34,16 @@ def ranks() -> Iterator[Ranks]:
         yield ranks
 
 
+@pytest.mark.parametrize(
+    "checksums",
+    [(0, 0), (2**64 - 1,) * 3, (0, 2**64 - 1), (5, 5, 5 + 2**63), (2**63 - 1, 2**63, 2**63), (1, 2, 3)],
+)
+def test_all_ranks_learn_whether_their_checksums_are_equal(ranks, checksums):
+    groups = ranks.connected(len(checksums))
+    found = ranks.outcomes(lambda rank, group: group.compare_checksums(checksums[rank], 7, LONG), groups)
+    assert found == [len(set(checksums)) == 1] * len(checksums)
+
+
 def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     def run(rank: int, group: RingProcessGroup) -> list[float]:
         buffers = [np.full(2, float(i)) for i in range(100)]

@@ -41,6 +41,20 @@ def ranks() -> Iterator[Ranks]:
         yield ranks
 
 
+@pytest.mark.parametrize("checksums", [(9, 9, 9), (9, 9, 8)])
+def test_all_ranks_learn_whether_their_checksums_are_equal(ranks, checksums):
+    groups = ranks.connected(3)
+    found = ranks.outcomes(lambda rank, group: group.compare_checksums(checksums[rank], 7, LONG), groups)
+    assert found == [len(set(checksums)) == 1] * 3
+
+
+def test_an_abort_ends_a_comparison_that_waits_for_a_peer(ranks):
+    first, _ = ranks.connected(2)
+    comparison = ranks.start(first.compare_checksums, 9, 7, LONG)
+    first.abort(1)
+    assert isinstance(comparison.exception(DEADLINE_S), CollectiveError)
+
+
 def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     def run(rank: int, group: TorchProcessGroup) -> list[float]:
         buffers = [torch.full((2,), float(i)) for i in range(50)]

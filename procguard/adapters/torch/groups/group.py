@@ -90,6 +90,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     spares a round trip and the handoffs to Gloo's threads, and an abort stops it.
     """
 
+    compares_checksums = True
     _stages_cuda = False
     """Whether CUDA tensors are accepted and reduced as copies in host memory."""
 
@@ -174,6 +175,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _confirm_and_sum(self, step: int, totals: Any, may_block: timedelta | None) -> GroupWork[Any]:
         barrier = InPlace(step, "sum", 0, [np.empty(0) if totals is None else totals])
         return self._ring.announce(barrier, None, None, may_block)
+
+    def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
+        """See ``ProcessGroup.compare_checksums``. It runs on the ring, so it launches no kernel."""
+        return self._ring.compare_checksums(checksum, step, timeout)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
         return torch_future(future, value)
