@@ -60,8 +60,8 @@ class Fence:
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
         """Record a notification that the lighthouse sent during ``epoch``, and return its effect.
 
-        ``own_step`` is the number of steps that this replica has committed. If a peer committed more steps
-        and then left gracefully, it has done its part of the current step, so nothing is aborted.
+        ``own_step`` is the number of steps that this replica has committed. If a peer committed the current
+        step and then left gracefully, it has done its part, so nothing is aborted.
         """
         news = (notice.replica_id, notice.incarnation) not in self._seen_notices
         _lru_put(self._seen_notices, (notice.replica_id, notice.incarnation), None)
@@ -70,7 +70,9 @@ class Fence:
         if self.current is None or not _affects_quorum(notice, epoch, self.current):
             return Outcome(news)
         self._is_invalidated = True
-        if notice.left_in_good_order and notice.step > own_step:
+        # A replica that is healing runs the step of its most advanced peer.
+        step = max(own_step, *[each.step for each in self.current.participants])
+        if notice.left_in_good_order and notice.step > step:
             return Outcome(news)
         return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)
 

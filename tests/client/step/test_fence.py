@@ -83,6 +83,14 @@ def test_a_departure_aborts_the_quorum_after_a_grace_period_unless_the_peer_fini
     assert outcome == (Outcome(True, trio().quorum_id, DEPARTURE_GRACE_S) if expect_abort else Outcome(True))
 
 
+@pytest.mark.parametrize(("peer_exit_step", "expect_abort"), [(4, True), (5, False)])
+def test_a_healing_replica_compares_a_departure_with_the_step_of_its_quorum(peer_exit_step, expect_abort):
+    fence = Fence()
+    fence.install(quorum(1, participant("a", 1), participant("b", 2, step=4)))
+    outcome = fence.receive(notice("b", 2, LEFT, step=peer_exit_step), EPOCH, own_step=0)
+    assert (outcome.abort is not None) == expect_abort
+
+
 @pytest.mark.parametrize("peer_exit_step", [3, 4, 5])
 def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
     fence: Fence, peer_exit_step: int
