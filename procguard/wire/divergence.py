@@ -21,6 +21,8 @@ from typing import NamedTuple
 from procguard.wire.messages import Divergence, Participant
 
 CHECKSUM_MARKER = b"\n\x01state "
+OUTVOTED_MARKER = b"\n\x06"
+"""Sent by a replica that differed from a strict majority, until it heals or its state matches again."""
 _DIVERGED_LINE = b"diverged"
 _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
@@ -99,3 +101,10 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     odd = tuple([name for name in compared if name not in majority])
     healing = tuple([name for name in odd if majority and compared[name].heals])
     return Divergence(furthest[0], odd, majority, healing)
+
+
+def outvoted_among(participants: Sequence[Participant], divergence: Divergence | None) -> tuple[str, ...]:
+    """Return the replicas that differ from a strict majority in ``divergence``, or else did so earlier."""
+    if divergence is not None and len(divergence.majority) > len(divergence.odd):
+        return divergence.odd
+    return tuple([each.replica_id for each in participants if OUTVOTED_MARKER in each.data])

@@ -13,14 +13,14 @@ import hashlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from procguard.wire.divergence import split_checksum
+from procguard.wire.divergence import OUTVOTED_MARKER, split_checksum
 from procguard.wire.messages import Participant, Quorum
 
 # Markers that introduce the optional fields of ``Description``.
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
 _WANTS_REPEAT = b"\n" * 32 + b"\x04"
-_COMPARES = b"\n" * 31 + b"\x05"  # starts a line, so its separator is the 32nd newline
+_STATE_NOTES = b"\n" * 31 + b"\x05"  # starts a line, so its separator is the 32nd newline
 _STEP_CHECK_MARKER = b"\n"
 
 
@@ -50,8 +50,8 @@ class Description(NamedTuple):
         lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
         checks_steps = text.endswith(_STEP_CHECK_MARKER)
         repeats, lines = lines.endswith(_WANTS_REPEAT), lines.removesuffix(_WANTS_REPEAT)
-        settings, compares, _ = lines.removesuffix(_ABSTAINS).partition(_COMPARES)
-        named = settings.removesuffix(b"\n" if compares else b"").decode(errors="replace").split("\n")
+        settings, notes, _ = lines.removesuffix(_ABSTAINS).partition(_STATE_NOTES)
+        named = settings.removesuffix(b"\n" if notes else b"").decode(errors="replace").split("\n")
         return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)
 
 
@@ -79,14 +79,20 @@ def all_check_steps(quorum: Quorum) -> bool:
     return all(Description.from_participant(each).checks_steps for each in quorum.participants)
 
 
-def comparison_line(every: int) -> str:
-    """Return the last line of a replica that can compare checksums with its peers, every ``every`` steps."""
-    return f"{_COMPARES.decode()}{every}"
+def state_notes(every: int | None, *, is_outvoted: bool = False) -> list[str]:
+    """Return the lines about state comparisons, which go at the end of ``Description.lines``.
+
+    Args:
+        every: the number of steps between periodic comparisons. None if the backend cannot compare checksums.
+        is_outvoted: whether this replica's state is known to differ from the majority's.
+    """
+    notes = (b"" if every is None else b"%d" % every) + (OUTVOTED_MARKER if is_outvoted else b"")
+    return [(_STATE_NOTES + notes).decode()] if notes else []
 
 
 def all_compare(quorum: Quorum) -> bool:
-    """Return whether all members have the same ``comparison_line``."""
-    periods = {each.data.partition(_COMPARES)[2].partition(b"\n")[0] for each in quorum.participants}
+    """Return whether all members can compare checksums with each other, and do so at the same steps."""
+    periods = {each.data.partition(_STATE_NOTES)[2].partition(b"\n")[0] for each in quorum.participants}
     return len(periods) == 1 and b"" not in periods
 
 

@@ -21,9 +21,9 @@ from procguard.client.step.description import (
     Description,
     all_check_steps,
     all_compare,
-    comparison_line,
     difference,
     quorum_secret,
+    state_notes,
 )
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.heal_transfer import fetch_state
@@ -133,8 +133,8 @@ class Formation:
 
         Set ``abstains`` if this replica will contribute no gradients to the step.
         """
-        if self._pg.compares_checksums:
-            lines = [*lines, comparison_line(self._check_state_every)]
+        every = self._check_state_every if self._pg.compares_checksums else None
+        lines = [*lines, *state_notes(every, is_outvoted=self._machine.is_outvoted)]
         return Description(lines, self._pg.checks_steps, self._nonce, abstains, wants_repeat).encode()
 
     def run(self, current: Round) -> None:

@@ -9,7 +9,8 @@ step in a later quorum. All replicas are then at step 10, but A has different we
 also heals if its state checksum differs from the majority's.
 
 Healing replicas are spread evenly over the sources. A replica moves to the next source after each failed
-step, in case the network path to the previous one is broken.
+step, in case the network path to the previous one is broken. A replica whose state differs from the
+majority's is *outvoted*, and is a source only if no other replica is up to date.
 
 Healing is throttled for multi-rank replicas. Such a replica recovers only if the transfers to all of its
 ranks succeed. An overloaded source could drop one transfer to each replica, and then no replica would
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from procguard.wire.divergence import divergence_among
+from procguard.wire.divergence import divergence_among, outvoted_among
 from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Divergence, Participant, Quorum
 
 DESTINATIONS_MAX, DESTINATIONS_MIN = 64, 4
@@ -60,6 +61,8 @@ class RecoveryPlan(NamedTuple):
     """The replicas whose state checksums unexpectedly differ, if any."""
     is_deferred: bool = False
     """Whether ``DEFERRED`` metadata prevents an outdated replica from healing in this step."""
+    outvoted: tuple[int, ...] = ()
+    """The contributors that differed from a strict majority in the last comparison that had one."""
 
     @property
     def has_outdated_replicas(self) -> bool:
@@ -94,7 +97,10 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     is_initial_sync = newest[0] == 0 and init_sync
     contributors = up_to_date[:1] if is_initial_sync else up_to_date
     behind = sorted({*range(len(participants))} - {*contributors})
-    sources = [rank for rank in contributors if behind and _can_heal(participants[rank])]
+    names = outvoted_among(participants, divergence)
+    outvoted = tuple([rank for rank in contributors if participants[rank].replica_id in names])
+    trusted = [rank for rank in contributors if rank not in outvoted] or contributors
+    sources = [rank for rank in trusted if behind and _can_heal(participants[rank])]
     ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
     source_of = {
         rank: sources[(nth + group_rank + participants[rank].commit_failures) % len(sources)]
@@ -113,6 +119,7 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
         is_initial_sync=is_initial_sync,
         divergence=divergence,
         is_deferred=ready != behind,
+        outvoted=outvoted,
     )
 
 

@@ -224,6 +224,8 @@ class StepMachine:
         """The durations of the last two committed steps."""
         self._last_adopted: tuple[Quorum, RecoveryPlan] | None = None
         """Owned by the quorum thread."""
+        self.is_outvoted = False
+        """Whether this replica's state differs from the majority's. Owned by the quorum thread."""
 
     # --- reuse or request ---------------------------------------------------------------------------
 
@@ -333,6 +335,10 @@ class StepMachine:
     def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         self._last_adopted = quorum, plan
         current.plan, current.behind = plan, plan.is_behind
+        if current.state_sum is not None and plan.divergence is None:
+            self.is_outvoted = False
+        elif not quorum.formation:  # a standing quorum's plan may be outdated
+            self.is_outvoted = plan.replica_rank in plan.outvoted
         # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
         # ``error`` and then read ``quorum``. At least one of them sees both and aborts the quorum.
         current.quorum = quorum

@@ -315,7 +315,8 @@ class Replica(StepDriver):
     def members(self) -> tuple[Participant, ...]:
         """Return the replicas that will be up to date after this step. Waits for the quorum.
 
-        They are ordered by rank, with replicas that heal in this step last. Empty before the first step.
+        They are ordered by rank, with replicas that heal in this step or have diverged last. Empty before the
+        first step.
         """
         if self._round is None:
             return ()
@@ -326,7 +327,8 @@ class Replica(StepDriver):
         quorum, plan = current.quorum, current.plan
         assert quorum is not None and plan is not None
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
-        return tuple([quorum.participants[rank] for rank in ranks if rank not in plan.waiting])
+        ordered = sorted(ranks, key=plan.outvoted.__contains__) if plan.outvoted else ranks
+        return tuple([quorum.participants[rank] for rank in ordered if rank not in plan.waiting])
 
     def quorum_id(self) -> int:
         """Return the ID of this step's quorum. Waits for the quorum.

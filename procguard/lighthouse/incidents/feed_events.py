@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from procguard.lighthouse.members import Job, Member, Slot
+from procguard.wire.divergence import divergence_among, outvoted_among
 from procguard.wire.feed_messages import EventKind, FeedEvent
 from procguard.wire.messages import CauseKind, LeaveReason, Notice, Quorum
 
@@ -83,6 +84,8 @@ def _heal_sources(quorum: Quorum) -> dict[str, str]:
     """Return the source that ``client.step.heal_plan`` first assigns to rank 0 of each outdated replica."""
     newest = max((each.step, each.committed_in) for each in quorum.participants)
     sources = [each.replica_id for each in quorum.participants if (each.step, each.committed_in) == newest]
+    outvoted = outvoted_among(quorum.participants, divergence_among(quorum.participants))
+    sources = [name for name in sources if name not in outvoted] or sources
     behind = [each for each in quorum.participants if (each.step, each.committed_in) != newest]
     return {
         each.replica_id: sources[(nth + each.commit_failures) % len(sources)]

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from procguard.client.step.description import Description, all_compare, comparison_line, difference
+from procguard.client.step.description import Description, all_compare, difference, state_notes
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import CollectiveAborted, CollectiveTimeout
 from procguard.wire.divergence import StateChecksum, append_checksum, split_checksum
@@ -26,7 +26,7 @@ EVERY = 6
 
 def peer(step, every=EVERY):
     (plain,) = synced_peers("b", step=step)
-    return plain._replace(data=Description([comparison_line(every)]).encode())
+    return plain._replace(data=Description(state_notes(every)).encode())
 
 
 def before_comparison(outcome, *, every=EVERY, membership=None):
@@ -133,11 +133,11 @@ def test_a_replica_of_several_ranks_proposes_reuse_and_still_sends_its_checksum(
 
 
 @pytest.mark.parametrize("lines", [[], ["a model"], ["a model", ""]])
-def test_the_comparison_line_is_not_a_setting_and_combines_with_the_other_fields(lines):
+def test_the_state_notes_are_not_settings_and_combine_with_the_other_fields(lines):
     fields = True, "ab", True, True
-    data = Description([*lines, comparison_line(7)], *fields).encode()
+    data = Description([*lines, *state_notes(7, is_outvoted=True)], *fields).encode()
     one = participant("a", data=append_checksum(data, StateChecksum(True, (1,))))
-    other = participant("b", data=Description([*lines, comparison_line(8)]).encode())
+    other = participant("b", data=Description([*lines, *state_notes(8)]).encode())
     plain = participant("c", data=Description(lines, *fields).encode())
     assert Description.from_participant(one) == Description.from_participant(plain)
     assert not difference(one, other)

@@ -11,10 +11,14 @@ from typing import Any
 
 import pytest
 
+from procguard.client.step.description import Description, state_notes
+from procguard.client.step.heal_plan import recovery_plan
 from procguard.client.step.replica import Replica
 from procguard.client.step.state_check import StateCheck
-from procguard.wire.divergence import StateChecksum, append_checksum, split_checksum
+from procguard.lighthouse.incidents.feed_events import _heal_sources
+from procguard.wire.divergence import StateChecksum, append_checksum, outvoted_among, split_checksum
 from procguard.wire.messages import Divergence, Participant
+from tests.client.fakes import participant, quorum
 from tests.client.step.test_replica import Harness, quorum_with, synced_peers
 
 OTHER = append_checksum(b"", StateChecksum(True, (1,)))
@@ -106,4 +110,53 @@ def test_an_exception_in_an_on_divergence_callback_is_logged_and_the_step_still_
     harness.replica.on_divergence(lambda divergence: 1 / 0)
     assert harness.start(quorum_with(1, *others("b"))).should_commit()
     assert "An on_divergence callback raised" in caplog.text
+    close(harness.replica)
+
+
+OUTVOTED = Description(state_notes(None, is_outvoted=True)).encode()
+
+
+@pytest.mark.parametrize("group_rank", [0, 1])
+@pytest.mark.parametrize(("second", "sources"), [(b"", {1}), (OUTVOTED, {0, 1})])
+def test_an_outvoted_replica_is_a_source_only_if_there_is_no_other(group_rank, second, sources):
+    members = participant("a", step=9, data=OUTVOTED), participant("b", step=9, data=second), participant("c")
+    assert recovery_plan(quorum(1, *members), "c", group_rank, init_sync=False).source in sources
+
+
+def test_the_lighthouse_names_the_source_that_replaces_an_outvoted_replica():
+    members = participant("a", step=9, data=OUTVOTED), participant("b", step=9), participant("c")
+    assert _heal_sources(quorum(1, *members)) == {"c": "b"}
+
+
+def test_a_replica_is_not_a_source_in_the_step_that_outvotes_it():
+    odd = participant("a", step=9, data=append_checksum(b"", StateChecksum(False, (2,))))
+    members = odd, *[participant(name, step=9, data=OTHER) for name in "bc"], participant("d")
+    sources = {recovery_plan(quorum(1, *members), "d", rank, init_sync=False).source for rank in range(3)}
+    assert sources == {1, 2}
+
+
+def test_an_outvoted_replica_is_the_last_member_until_its_state_matches_again():
+    harness = harness_with(StateCheck(2))
+
+    def step(peer_data, *names):
+        """Commit a step. ``peer_data`` maps this replica's request to the data of its peers."""
+
+        def answer(request):
+            peers = [request._replace(replica_id=name, data=peer_data(request)) for name in names]
+            return quorum(1, request, *peers)
+
+        replica = harness.start(answer)
+        assert replica.should_commit()
+        return "".join(each.replica_id for each in replica.members())
+
+    def same_checksum(request):
+        return append_checksum(b"", split_checksum(request.data)[1])
+
+    assert step(lambda request: OTHER, "b", "c") == "bca"
+    assert step(lambda request: b"", "b", "c") == "bca"
+    assert step(lambda request: OTHER, "b") == "ba"  # two replicas have no majority
+    assert step(lambda request: b"", "b") == "ba"
+    step(same_checksum, "b")
+    assert step(lambda request: b"", "b") == "ab"
+    assert not outvoted_among(harness.membership.asked[-1:], None)
     close(harness.replica)
