@@ -230,6 +230,8 @@ class LauncherCore:
         self._last_response_at = -inf
         self._failure: _Failure | None = None
         self._shutting_down = False
+        self._finished_earlier = record.finished
+        """Whether the worker finished under the previous remote agent, and was not started since."""
         self._effects: list[Effect] = []
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
@@ -331,11 +333,15 @@ class LauncherCore:
             self._execute(command, now)
 
     def _on_worker_event(self, event: RemoteEvent, now: float) -> None:
+        # A worker's process record outlives its exit by a moment. An agent that died in that moment leaves
+        # the record to its successor, which then sees the same exit again, without a status.
+        if self._finished_earlier and event.kind in (EventKind.ENDED, EventKind.FAILED):
+            return
         event = event.model_copy(update={"seq": self.record.next_event})
         self.events = (*self.events, event)[-EVENTS_WAITING_MAX:]
         self._update_record(next_event=event.seq + 1)
         if event.kind is EventKind.STARTED:
-            self._failure = None
+            self._failure, self._finished_earlier = None, False
             self._update_record(finished=False)
         elif event.kind is EventKind.ENDED:
             is_clean = event.exit is not None and event.exit.kind is ExitKind.CLEAN
@@ -401,7 +407,7 @@ class LauncherCore:
         if command.verb is CommandVerb.SIGNAL:
             self._effects.append(SignalWorker(command.signal or 0, epoch, number))
         elif command.verb is CommandVerb.START:
-            self._failure = None
+            self._failure, self._finished_earlier = None, False
             self._update_record(wanted=True, environment=command.environment, tasks=command.tasks)
             start = StartWorker(command.delay_s, command.environment, command.tasks, epoch, number)
             self._effects.append(start)

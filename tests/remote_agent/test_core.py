@@ -226,6 +226,19 @@ def test_failed_worker_is_not_restarted_after_a_stop_command_or_while_the_agent_
     assert other.worker_event(EventKind.FAILED, text="killed") == []
 
 
+def test_restarted_agent_ignores_a_second_report_of_the_exit_of_a_finished_worker(harness):
+    harness.worker_event(EventKind.ENDED, exit=ExitReport(kind=ExitKind.CLEAN, code=0))
+    harness.begin(harness.saved)
+    assert harness.worker_event(EventKind.FAILED, text="exited with unknown status") == []
+    assert harness.worker_event(EventKind.ENDED, exit=ExitReport(kind=ExitKind.UNKNOWN)) == []
+    assert harness.step(LauncherStarted(adopted=False)) == []
+    assert harness.saved.finished and not harness.core.events
+    harness.register()
+    harness.heartbeat(RemoteCommand(number=1, verb=CommandVerb.START))
+    harness.worker_event(EventKind.FAILED, text="could not be started")
+    assert [each.text for each in harness.core.events] == ["could not be started"]
+
+
 def test_finished_worker_runs_again_after_a_graceful_agent_restart(harness: Harness) -> None:
     clean = ExitReport(kind=ExitKind.CLEAN, code=0)
     assert harness.worker_event(EventKind.ENDED, exit=clean) == []
