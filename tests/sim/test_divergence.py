@@ -50,10 +50,15 @@ def test_a_lighthouse_outage_delays_no_step_although_comparisons_are_due(ranks, 
     assert result.commits > 0.97 * run(base).commits
 
 
-@pytest.mark.parametrize("compares_directly", [False, True])
-def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_not_spread(
-    compares_directly,
-) -> None:
+def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_not_spread() -> None:
+    assert_bit_flip_is_healed(compares_directly=False)
+
+
+def test_a_bit_flip_is_also_healed_if_the_replicas_compare_directly() -> None:
+    assert_bit_flip_is_healed(compares_directly=True)
+
+
+def assert_bit_flip_is_healed(*, compares_directly) -> None:
     """The corrupted replica must reload its state from a peer before any of its gradients is used."""
     fleet = Fleet(replace(undisturbed(3), step_s=STEP_S, compares_directly=compares_directly))
     (checker,) = fleet.checkers.values()

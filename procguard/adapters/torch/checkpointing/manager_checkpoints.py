@@ -179,7 +179,7 @@ class ManagerCheckpoints:
             if self._blocked_polls == BLOCKED_POLLS:
                 why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
                 has_snapshots = self.snapshots.outlives_process
-                action = "saving the newest snapshot" if has_snapshots else "it has no snapshot to save"
+                action = "saving the newest snapshot" if has_snapshots else "there is no snapshot to save"
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)
                 self.snapshots.set_blocked(True)
