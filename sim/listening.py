@@ -92,6 +92,7 @@ class Status:
     def __init__(self) -> None:
         self.phase, self.progress, self.step, self.stop_scope = Phase.STARTING, 0, 0, StopScope.NONE
         self.vitals = 0, 0
+        self.group_decisions = [0, 0]
 
     def write(
         self,
@@ -188,7 +189,9 @@ class SimListener:
         self.session = Session(threaded=threaded, topic=topic)
         self._watch: Any = _ThreadWatch(trainer) if threaded else _ProcessWatch(trainer, numbers())
         self._network, self._path, self._clock = network, path, clock
-        self._group_service = GroupService(lambda host: self._serve(open_server))
+        self._group_service = GroupService(
+            lambda host: self._serve(open_server), trainer.status.group_decisions
+        )
         self._transport: MemberEnd | None = None
         self._loop: ListenerLoop | None = None
         self._alarm: Alarm | None = None

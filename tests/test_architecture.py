@@ -74,6 +74,7 @@ PURE = {
     "adapters.torchft.results",
     "client.healing.shards",
     "client.group.core",
+    "client.group.decisions",
     "client.step.catch_up",
     "client.step.description",
     "client.step.heal_check",

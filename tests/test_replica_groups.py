@@ -188,3 +188,26 @@ def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outag
         job.start_lighthouse()
         agent.await_training("0", "1")
         job.check()
+
+
+@pytest.mark.parametrize(("rank", "reply"), [(0, "GroupReusesQuorum"), (1, "CommitDecision")])
+def test_a_rank_gets_the_reply_that_a_killed_listener_delivered_only_to_the_other_rank(tmp_path, rank, reply):
+    """The other rank sends nothing in the meantime, as if it were waiting for this one in a collective."""
+    with Job(tmp_path) as job:
+        agent = Agent(job)
+        agent.start("0")
+        agent.await_training("0")
+        agent.await_listeners()
+        group = agent.groups["0"]
+        unanswered, answered = group[rank], group[1 - rank]
+        (listener,) = group[0].last["listeners"]
+        for trainer in group:
+            trainer.run_code(f"lose_reply(manager, {reply!r}, {rank}, {str(tmp_path / 'lost')!r})")
+        job.until(lambda: all(trainer.events_of("loss_armed") for trainer in group), "both ranks are ready")
+        (tmp_path / "lost.go").touch()
+        job.until(lambda: answered.events_of("awaiting_rank"), "only one rank has the reply")
+        seen = len(unanswered.events_of("step"))
+        os.kill(listener, signal.SIGKILL)
+        agent.await_training("0")
+        assert all(step["committed"] for step in unanswered.events_of("step")[seen:])
+        job.check()

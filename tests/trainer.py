@@ -180,6 +180,35 @@ def pause_first_transfer(mark: str) -> None:
     emit("pause_armed")
 
 
+def lose_reply(manager: Manager, kind: str, rank: int, mark: str) -> None:
+    """Once ``{mark}.go`` exists, make ``rank`` lose a reply until the group server moves.
+
+    The other rank receives that reply, and then blocks until ``rank`` has it too.
+    """
+    client, wait = manager._membership._group, threading.Event().wait
+    receive, address = client._receive, client._address
+    chosen, delivered = Path(f"{mark}.round"), Path(f"{mark}.delivered")
+
+    def arrives(message: Any) -> bool:
+        if type(message).__name__ != kind:
+            return True
+        # The ranks are at most one round apart, so both know of the choice in time.
+        if manager._membership.group_rank == rank and Path(f"{mark}.go").exists() and is_first(mark):
+            chosen.symlink_to(str(message.round + 2))
+        if not chosen.is_symlink() or message.round != int(os.readlink(chosen)):
+            return True
+        if manager._membership.group_rank != rank:
+            emit("awaiting_rank")
+            while not delivered.exists():
+                wait(0.01)
+        elif client._address != address:
+            delivered.touch()
+        return delivered.exists()
+
+    client._receive = lambda *args: list(filter(arrives, receive(*args)))
+    emit("loss_armed")
+
+
 def is_first(mark: str) -> bool:
     try:
         Path(mark).touch(exist_ok=False)

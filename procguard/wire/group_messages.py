@@ -4,9 +4,9 @@ The *group server* runs alongside rank 0. It merges the ranks' quorum requests i
 lighthouse (the quorum server), and their commit votes into one decision.
 
 A *round* is one attempt at a training step, in which each rank sends one request and one vote. All ranks go
-through the same rounds, so a restarted group server needs no saved history. An *incarnation* identifies one
-membership of the group, and increases each time the group rejoins the job. An *epoch* identifies one start of
-the lighthouse.
+through the same rounds, so a restarted group server needs only the latest decisions. An *incarnation*
+identifies one membership of the group, and increases each time the group rejoins the job. An *epoch*
+identifies one start of the lighthouse.
 """
 
 from __future__ import annotations

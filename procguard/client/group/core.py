@@ -11,8 +11,9 @@ follows:
 
 - *Quorum.* Some ranks may already have the quorum and will not request it again. Instead of waiting for them,
   the server sends the lighthouse an ``AnswerWanted`` message, which means "resend your last quorum".
-- *Vote.* Each request carries the last commit decision that the rank received. The server relays that
-  decision to the ranks that are still waiting for it.
+- *Vote, reuse and withdrawal.* The server makes these decisions itself, and repeats them from the
+  ``DecisionLog``. Each request also carries the last commit decision that the rank received, for systems on
+  which the servers cannot share memory.
 
 An *incarnation* is one period of membership at the lighthouse. After an eviction, the ranks finish the vote
 in progress and rejoin with a higher incarnation. The next quorum is requested once all of them have rejoined.
@@ -26,6 +27,7 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
+from procguard.client.group.decisions import DecisionLog
 from procguard.client.membership.requests import RETRY_DELAY_MAX_S, WITHDRAWAL_TIMEOUT_S
 from procguard.client.membership.session import RetryTimer
 from procguard.wire.divergence import append_checksum, combine_checksums, split_checksum
@@ -83,9 +85,13 @@ class GroupCore:
     Args:
         token: the ID that identifies rank 0's process to the lighthouse.
         size: the number of ranks in the group.
+        decisions: shared with the group's previous and later servers.
     """
 
-    def __init__(self, token: bytes, incarnation: Incarnation, size: int) -> None:
+    def __init__(
+        self, token: bytes, incarnation: Incarnation, size: int, decisions: DecisionLog | None = None
+    ) -> None:
+        self._decisions = decisions or DecisionLog()
         self._token = token
         self._first_incarnation = self._incarnation = incarnation
         self._size = size
@@ -162,6 +168,9 @@ class GroupCore:
             ):
                 self._effects.append(Answer((peer,), formed))
             return
+        if (recorded := self._decisions.reply_to(request.participant)) is not None:
+            self._effects.append(Answer((peer,), recorded))
+            return
         known = self._pending.get(request.group_rank)
         repeated = known is not None and known.request.participant == request.participant
         self._pending[request.group_rank] = _PendingRequest(peer, request, now + request.ttl_s)
@@ -235,6 +244,8 @@ class GroupCore:
     def _answer(self, formed: _QuorumReply, answered: dict[int, _PendingRequest]) -> None:
         round_number = formed.round
         self._last_reply = formed
+        if not isinstance(formed, GroupFormed):
+            self._decisions.record(formed)
         self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))
         self._pending = {
             rank: entry
@@ -265,6 +276,7 @@ class GroupCore:
     # --- commit
 
     def _vote(self, peer: bytes, vote: Vote) -> None:
+        self._adopt_decision(self._decisions.commit_decision(self._incarnation))
         if self._commit_decision is not None and vote.round <= self._commit_decision.round:
             if vote.round == self._commit_decision.round:
                 self._effects.append(Answer((peer,), self._commit_decision))
@@ -279,7 +291,7 @@ class GroupCore:
             self._decide(all(commits for _, commits in self._votes.values()))
 
     def _adopt_decision(self, known: CommitDecision | None) -> None:
-        """Adopt a commit decision that a rank received from the previous server."""
+        """Adopt a commit decision of a previous server."""
         if known is None:
             return
         if self._commit_decision is None or known.round > self._commit_decision.round:
@@ -300,6 +312,7 @@ class GroupCore:
 
     def _decide(self, commits: bool) -> None:
         self._commit_decision = CommitDecision(self._incarnation, self._vote_round, commits)
+        self._decisions.record(self._commit_decision)
         self._effects.append(Answer(tuple([peer for peer, _ in self._votes.values()]), self._commit_decision))
         self._votes.clear()
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from math import inf
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
+from procguard.client.group.decisions import DecisionLog, Words
 from procguard.errors import ProtocolError
 from procguard.transport.base import RankServer
 from procguard.wire.group_messages import GROUP, FromRank
@@ -28,9 +29,11 @@ class GroupService:
 
     Args:
         open_server: binds a server socket to the given local address.
+        decisions: the memory for the ``DecisionLog``, which all listeners of the trainer share.
     """
 
-    def __init__(self, open_server: Callable[[str], RankServer]) -> None:
+    def __init__(self, open_server: Callable[[str], RankServer], decisions: Words | None = None) -> None:
+        self._decisions = DecisionLog(decisions)
         self._open_server = open_server
         self._server: RankServer | None = None
         self._group: GroupCore | None = None
@@ -47,7 +50,9 @@ class GroupService:
         if self._server is None:
             self._server = self._open_server(joined.serve_at)
         if self._group is None:
-            self._group = GroupCore(hello.token, hello.claim.incarnation, hello.group_world_size)
+            self._group = GroupCore(
+                hello.token, hello.claim.incarnation, hello.group_world_size, self._decisions
+            )
         self._group.rejoined(hello.claim.incarnation)
         return joined._replace(hello=hello._replace(group_address=self._server.address))
 

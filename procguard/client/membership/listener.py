@@ -114,12 +114,15 @@ def main(host: str, port: int, topic: bytes) -> None:
     link_fd, memfd, pidfd, keys_fd = inherited_fds()
     link = ListenerLink(socket.socket(fileno=link_fd))
     logging.getLogger("procguard").addHandler(LinkLog(link))
-    watch = None
+    watch = status = None
     if pidfd != NO_FD:
-        watch = ProcessWatch(ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd)))
+        watcher = ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd))
+        watch, status = ProcessWatch(watcher), watcher.status
     keys = None if keys_fd == NO_FD else inherited_keys(keys_fd)
     transport = ZmqMemberTransport(host, port, keys)
-    group_service = GroupService(partial(ZmqRankServer, keys=keys))
+    group_service = GroupService(
+        partial(ZmqRankServer, keys=keys), status.group_decisions if status else None
+    )
     lock_mapped_pages()
     try:
         session = Session(threaded=False, topic=topic)

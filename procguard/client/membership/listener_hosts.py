@@ -151,7 +151,7 @@ class ListenerThread:
         session = Session(threaded=True, topic=topic, forward_notices=forward_notices)
         self._listener_link = Link(remote)
         self._transport = transport
-        self._group_service = GroupService(open_server)
+        self._group_service = GroupService(open_server, status.group_decisions)
         self._loop = ListenerLoop(
             session, transport, self._listener_link, ThreadWatch(status), self._group_service
         )

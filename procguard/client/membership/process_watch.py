@@ -48,7 +48,8 @@ THREAD_EXIT_DELAY_S = 0.01
 # Page layout: the mutex, then 64-bit words that start on a separate cache line.
 _OWNER, _PHASE, _PROGRESS, _STEP, _STOP_SCOPE, _COMPUTE_US, _NONFINITE_STEPS = range(7)
 _SAVE_STATUS, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP, _MIRROR_MS = range(7, 12)
-_Words = ctypes.c_uint64 * 12
+_GROUP_DECISIONS, _GROUP_DECISION_WORDS = 12, 2
+_Words = ctypes.c_uint64 * (_GROUP_DECISIONS + _GROUP_DECISION_WORDS)
 
 _SAVE_UNKNOWN, _SAVE_OK, _SAVE_FAILING = range(3)
 
@@ -121,6 +122,12 @@ class SharedStatus:
 
     def __init__(self, words: ctypes.Array[ctypes.c_uint64]) -> None:
         self._words = words
+
+    @property
+    def group_decisions(self) -> ctypes.Array[ctypes.c_uint64]:
+        """The words in which each listener leaves the group server's ``DecisionLog`` for the next one."""
+        offset = _GROUP_DECISIONS * ctypes.sizeof(ctypes.c_uint64)
+        return (ctypes.c_uint64 * _GROUP_DECISION_WORDS).from_buffer(self._words, offset)
 
     def write(
         self,

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
+from procguard.client.group.decisions import DecisionLog
 from procguard.wire.divergence import StateChecksum, append_checksum
 from procguard.wire.group_messages import (
     CommitDecision,
@@ -63,9 +64,9 @@ class Ranks:
         self.last: dict[int, CommitDecision] = {}
         self.replace_server()
 
-    def replace_server(self) -> None:
-        """Replace the server with a new one that has no state."""
-        self.group = GroupCore(TOKEN, INCARNATION, self.size)
+    def replace_server(self, words=None) -> None:
+        """Replace the server with a new one whose only state is the decision log in ``words``."""
+        self.group = GroupCore(TOKEN, INCARNATION, self.size, DecisionLog(words))
 
     def ask(
         self,
@@ -500,3 +501,32 @@ def test_a_stopping_group_keeps_waiting_for_a_quorum_if_a_rank_is_absent_or_at_a
         ranks_after_commit.ask(1, 2, **other_rank_request)
     ranks_after_commit.advance(4 * STOP_DEADLINE_S)
     assert ranks_after_commit.answers(0, GroupWithdrew) == []
+
+
+@pytest.mark.parametrize("scope", [StopScope.GROUP, StopScope.JOB])
+def test_a_replacement_server_repeats_a_withdrawal_to_the_rank_that_missed_it(ranks, scope):
+    ranks.replace_server(words := [0, 0])
+    ranks.ask(0)
+    ranks.ask(1, stops=scope)
+    ranks.advance(STOP_DEADLINE_S + 2)
+    ranks.received[0].clear()
+    ranks.replace_server(words)
+    ranks.ask(0)
+    assert ranks.received[0] == [GroupWithdrew(1, scope, "")]
+
+
+def test_a_replacement_server_repeats_a_decision_that_its_predecessor_makes_during_the_handover():
+    old, new, words = Ranks(), Ranks(), [0, 0]
+    for server in old, new:
+        server.replace_server(words)
+        server.ask(0, cached_quorum=STANDING_QUORUM)
+    old.ask(1, cached_quorum=STANDING_QUORUM)
+    new.ask(0, cached_quorum=STANDING_QUORUM)
+    assert new.received[0] == [GroupReusesQuorum(1)]
+
+
+def test_a_late_decision_of_an_outgoing_server_does_not_replace_a_newer_one():
+    log, newer = DecisionLog(), CommitDecision(INCARNATION, 2, False)
+    log.record(newer)
+    log.record(CommitDecision(INCARNATION, 1, True))
+    assert log.commit_decision(INCARNATION) == newer

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
+from procguard.client.group.decisions import DecisionLog
 from procguard.wire import codec
 from procguard.wire.group_messages import (
     GROUP,
@@ -246,6 +247,35 @@ class CorrectRanks(RuleBasedStateMachine):
         self.each_round_has_one_decision_and_commits_only_if_unanimous()
 
 
+class RanksWithCollectives(CorrectRanks):
+    """Ranks that wait for each other in a collective after every reply. Their servers share a log."""
+
+    def __init__(self):
+        super().__init__()
+        self.words = [0, 0]
+
+    @rule()
+    def replace_server(self):
+        self.group = GroupCore(TOKEN, INCARNATION, len(self.ranks), DecisionLog(self.words))
+
+    @rule(
+        missed=st.sets(st.integers(0, SIZE_MAX - 1), min_size=1), in_vote=st.booleans(), commits=st.booleans()
+    )
+    def server_is_killed_while_it_replies(self, missed, in_vote, commits):
+        self.teardown()
+        self.all_get_a_quorum()
+        self.unreachable = missed if in_vote else set()
+        self.all_vote(set(), commits)
+        if not in_vote:
+            self.unreachable = missed
+            self.all_get_a_quorum()
+        self.replace_server()
+        self.unreachable = set()
+        self.all_repeat()
+        self.lighthouse_answers(False)
+        assert [rank.number for rank in self.ranks if rank.pending_message() is not None] == []
+
+
 def check_bounds(group: GroupCore, size: int) -> None:
     assert len(group._pending) <= size
     assert len(group._votes) <= size
@@ -334,7 +364,7 @@ class ArbitraryRanks(RuleBasedStateMachine):
         check_bounds(self.group, self.size)
 
 
-for machine, examples in ((CorrectRanks, 120), (ArbitraryRanks, 60)):
+for machine, examples in ((CorrectRanks, 120), (RanksWithCollectives, 60), (ArbitraryRanks, 60)):
     machine.TestCase.settings = settings(
         derandomize=True,
         max_examples=examples,
@@ -342,4 +372,5 @@ for machine, examples in ((CorrectRanks, 120), (ArbitraryRanks, 60)):
         suppress_health_check=[HealthCheck.too_slow],
     )
 TestCorrectRanks = CorrectRanks.TestCase
+TestRanksWithCollectives = RanksWithCollectives.TestCase
 TestArbitraryRanks = ArbitraryRanks.TestCase
