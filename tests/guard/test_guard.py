@@ -391,6 +391,28 @@ def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_af
     assert (tmp_path / "runs").read_text() == "ran\n"
 
 
+def test_a_finished_worker_is_not_rerun_if_the_guard_was_killed_before_removing_its_process_record(tmp_path):
+    waits = "echo ran >> $0.runs; until [ -e $0.go ]; do sleep 0.01; done"
+    workers = [
+        worker(name, ["sh", "-c", waits, name], working_dir=str(tmp_path)) for name in ("short", "long")
+    ]
+    with Guard(tmp_path, workers, recovery=NO_STOP_ALL) as guard:
+        guard.start()
+        guard.until_running("short", "long")
+        [record] = (guard.data_directory / "processes").glob("short*.json")
+        content = record.read_bytes()
+        (tmp_path / "short.go").touch()
+        guard.until(lambda: guard.state()["workers"]["short"]["left_out"], "short has finished")
+        guard.kill()
+        record.write_bytes(content)
+        guard.start()
+        guard.until_running("long")
+        (tmp_path / "long.go").touch()
+        assert guard.wait() == 0
+        assert "every worker has finished" in guard.printed
+    assert (tmp_path / "short.runs").read_text() == "ran\n"
+
+
 @pytest.mark.parametrize("auto_recovery", [True, False])
 def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, auto_recovery: bool) -> None:
     script = tmp_path / "script"
