@@ -33,6 +33,15 @@ class EventKind(IntEnum):
     """A launcher's diagnosis of the replica's failure, with the fields of ``FAILURE``."""
     FAILED_START = 9
     """A launcher's note that an attempt failed after ``seconds``, before its first step."""
+    FAILURE_ORIGIN = 10
+    """A launcher's note that it terminated the replica's healthy ranks because of ``text``, on ``hosts``."""
+    DEPARTURE_ORIGIN = 11
+    """Like ``FAILURE_ORIGIN``, for a node that left gracefully."""
+
+
+ORIGIN_KINDS = (EventKind.FAILURE_ORIGIN, EventKind.DEPARTURE_ORIGIN)
+NOTE_KINDS = (EventKind.NOTE, EventKind.FAILED_START, *ORIGIN_KINDS)
+"""The events that launchers supply."""
 
 
 @optional_fields()

@@ -14,8 +14,20 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from procguard.admin.report.record import Incident, Kind, LaunchRecord, Member, Note, Outcome, Pause, Span
-from procguard.wire.feed_messages import EventKind, FeedEvent
+from procguard.admin.report.record import (
+    Incident,
+    Kind,
+    LaunchRecord,
+    Member,
+    Note,
+    Origin,
+    Outcome,
+    Pause,
+    Span,
+)
+from procguard.exit_codes import STOPPED
+from procguard.wire.feed_messages import ORIGIN_KINDS, EventKind, FeedEvent
+from procguard.wire.messages import Cause, CauseKind
 
 INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
 TIMED_STEPS_MAX = 20
@@ -24,6 +36,8 @@ NOTE_ERROR_S = 0.5
 """How inexact the time of a launcher's note can be."""
 LOST_UNSEEN = "lost together with the lighthouse"
 NODE_LOST = "node lost"
+_TERMINATED = f"{Cause(CauseKind.PROCESS_EXIT, STOPPED)} (rank "
+_NOT_BACK = str(Cause(CauseKind.LOST_IN_RESTART))
 _KINDS: dict[EventKind, Kind] = {
     EventKind.FAILURE: "failure",
     EventKind.DEPARTURE: "departure",
@@ -65,8 +79,10 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         _note(record, event, at)
     elif event.kind is EventKind.FAILED_START:
         _failed_start(record, event, max(record.began_at, at - event.delay_s))
-    else:
-        _end(record, event, at)
+    elif event.kind in ORIGIN_KINDS:
+        _origin(record, event, at - event.delay_s)
+    elif (failure := _without_bystanders(record, event)) is not None:
+        _end(record, failure, at)
     record.replicas = event.replicas or record.replicas
 
 
@@ -80,6 +96,11 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
     for name in list(record.members):
         _remove(record, name, at)
     return record
+
+
+def awaits_origin(incident: Incident) -> bool:
+    """Return whether the incident names a rank that its launcher may have terminated for another's sake."""
+    return incident.cause.startswith(_TERMINATED)
 
 
 # --- time
@@ -253,13 +274,26 @@ def _remove(record: LaunchRecord, name: str, at: float) -> bool:
 # --- incidents
 
 
-def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | None:
+    """Return the event with the hosts at fault, or None if the record already includes its cause."""
     name, member = event.replica, record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
         if member is not None:
-            event = event._replace(hosts=member.hosts, text=LOST_UNSEEN)
-        elif len(record.feeds) > 1:
-            return
+            return event._replace(hosts=member.hosts, text=LOST_UNSEEN)
+        if len(record.feeds) > 1:
+            return None
+    elif member is not None and event.text == _NOT_BACK:  # the event lists the hosts that did come back
+        if gone := tuple(host for host in member.hosts if host not in event.hosts):
+            return event._replace(hosts=gone, text=LOST_UNSEEN)
+    elif member is None and event.text.startswith(_TERMINATED):  # the rank was waiting for a lost node
+        down = [each for each in record.incidents if _is_down(each, name)]
+        if down and {*down[-1].hosts}.isdisjoint(event.hosts):
+            return None
+    return event
+
+
+def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    name, member = event.replica, record.members.get(event.replica)
     note = None if event.kind is EventKind.EXCLUSION else record.early_notes.pop(name, None)
     began_at = min(at - event.seconds, note.began_at if note else at)
     stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
@@ -288,6 +322,8 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         since = record.accounted_at or 0.0
         pause.keys &= {each.key for each in record.incidents if each.replica != name or each.at >= since}
         pause.keys.add(key)
+    if member is not None and member.origin is not None:
+        _attribute(record, record.incidents[-1], member.origin)
     if note is not None:
         _explain(record, record.incidents[-1], note)
 
@@ -310,15 +346,45 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     name, noted_at = event.replica, at - event.delay_s
     note = Note(event.text, event.detail, max(record.began_at, noted_at - event.seconds))
-    own = [each for each in record.incidents if each.replica == name and each.kind != "stall"]
-    # After a warm restart, the replica may be back before the note arrives.
-    if own and (own[-1].back_s is None or own[-1].at + own[-1].back_s >= noted_at):
-        _explain(record, own[-1], note)
+    if (incident := _incident_at(record, name, noted_at)) is not None:
+        _explain(record, incident, note)
     elif name in record.members:
         record.early_notes[name] = note
     else:
         _add_incident(record, event._replace(kind=EventKind.FAILURE, text="failed outside training"), at)
         _explain(record, record.incidents[-1], note)
+
+
+def _incident_at(record: LaunchRecord, name: str, noted_at: float) -> Incident | None:
+    own = [each for each in record.incidents if each.replica == name and each.kind != "stall"]
+    # After a warm restart, the replica may be back before the note arrives.
+    if own and (own[-1].back_s is None or own[-1].at + own[-1].back_s >= noted_at):
+        return own[-1]
+    return None
+
+
+def _origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> None:
+    if event.kind is EventKind.FAILURE_ORIGIN:
+        origin = Origin("failure", event.hosts, event.text)
+    else:
+        origin = Origin("departure", event.hosts, f"left ({event.text})")
+    if (incident := _incident_at(record, event.replica, noted_at)) is not None:
+        _attribute(record, incident, origin)
+    elif (member := record.members.get(event.replica)) is not None:
+        member.origin = member.origin or origin
+
+
+def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
+    if not awaits_origin(incident):
+        return
+    record.failures -= 1
+    record.host_failures = dict(Counter(record.host_failures) - Counter(incident.hosts))
+    attributed = replace(incident, kind=origin.kind, hosts=origin.hosts, cause=origin.cause, has_origin=True)
+    if origin.kind == "failure":
+        _count_failure(record, origin.hosts)
+    else:
+        attributed = replace(attributed, root_cause="", line="")
+    _update(record, lambda each: each is incident, lambda _: attributed)
 
 
 def _failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
@@ -330,7 +396,8 @@ def _failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
-    if incident.root_cause:
+    # Once a node has left, its ranks' errors only show that their peers were terminated.
+    if incident.root_cause or (incident.has_origin and incident.kind == "departure"):
         return
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
     # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.

@@ -51,6 +51,16 @@ class Incident(Struct, frozen=True):
     """The hosts on which the replica came back, if it left any of ``hosts``."""
     is_superseded: bool = False
     """Whether this stall ended in its replica's dropping out, an incident that includes it."""
+    has_origin: bool = False
+    """Whether the kind, hosts and cause come from an ``Origin``."""
+
+
+class Origin(Struct, frozen=True):
+    """Why a launcher terminated a replica's healthy ranks, whose exit the lighthouse may see first."""
+
+    kind: Kind
+    hosts: tuple[str, ...]
+    cause: str
 
 
 class Note(Struct, frozen=True):
@@ -74,6 +84,8 @@ class Member(Struct):
     hosts: tuple[str, ...]
     since: Time
     feed: str
+    origin: Origin | None = None
+    """Set if a launcher has reported it before the lighthouse has seen the replica end."""
 
 
 class Pause(Struct):

@@ -101,6 +101,11 @@ class Recorder:
         note = described(EventKind.FAILED_START, replica, [socket.gethostname()], cause)
         self._send(note._replace(seconds=attempt_s))
 
+    def terminated(self, replica: str, hosts: Sequence[str], cause: str, *, is_failure: bool) -> None:
+        """Tell all nodes which event on ``hosts`` made this node terminate a replica's ranks."""
+        kind = EventKind.FAILURE_ORIGIN if is_failure else EventKind.DEPARTURE_ORIGIN
+        self._send(described(kind, replica, hosts, cause))
+
     def _send(self, note: FeedEvent) -> None:
         with self._lock:
             if not note.replica:

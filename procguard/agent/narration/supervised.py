@@ -7,15 +7,16 @@ import socket
 import time
 from collections.abc import Mapping
 
+from procguard.admin.report.accounting import awaits_origin
 from procguard.admin.report.recorder import Recorder
 from procguard.agent.narration.account import Account, log_lines
-from procguard.agent.narration.facts import Diagnosed, Interrupted, Started
-from procguard.agent.narration.replicas import ReplicaNarrator
+from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Started
+from procguard.agent.narration.replicas import WITNESS_WAIT_S, ReplicaNarrator
 from procguard.agent.narration.wording import predicate
 from procguard.agent.replicas.core import Log, Topic
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.client.console import delegate_to_trainers
-from procguard.system.text import printable
+from procguard.system.text import join_names, printable
 
 _log = logging.getLogger(__name__)
 
@@ -30,11 +31,11 @@ class ReplicaAccount:
         self._narrator = ReplicaNarrator(links.keys(), socket.gethostname(), account.errors)
         self._began_at = time.time()
         self._started_at: dict[str, float] = {}
-        self._has_delegated = False
+        self._has_delegated = self._is_stopping = False
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
         """While the job or this node stops on request, departures are left to the last line."""
-        now = time.monotonic()
+        now, self._is_stopping = time.monotonic(), is_stopping
         self._read_facts(now)
         if self._recorder.has_no_feed and not self._has_delegated:
             self._has_delegated = True
@@ -45,6 +46,7 @@ class ReplicaAccount:
             for each in self._recorder.incidents()
             if (each.back_s is None or each.at + each.back_s > self._began_at)
             and not (is_stopping and each.kind == "departure")
+            and (is_ending or not awaits_origin(each) or time.time() > each.at + WITNESS_WAIT_S)
         ]
         log_lines(self._narrator.step(incidents, now, is_ending=is_ending))
         self._account.failures = self._narrator.failures
@@ -64,7 +66,7 @@ class ReplicaAccount:
 
     def _read_facts(self, now: float) -> None:
         for replica, link in self._links.items():
-            for fact in link.take_facts():
+            for fact in map(_as_departure, link.take_facts()):
                 log_lines(self._narrator.on_fact(replica, fact, now))
                 if isinstance(fact, Diagnosed) and fact.text:
                     self._recorder.explain(replica, fact.text)
@@ -74,5 +76,19 @@ class ReplicaAccount:
                     self._recorder.failed_to_start(
                         replica, fact.text, now - self._started_at.get(replica, now)
                     )
+                # The ranks of a node that is leaving can fail because their peers were terminated.
+                elif (
+                    isinstance(fact, Interrupted)
+                    and fact.hosts
+                    and not (self._is_stopping and fact.is_failure)
+                ):
+                    self._recorder.terminated(replica, fact.hosts, fact.text, is_failure=fact.is_failure)
                 elif isinstance(fact, Started):
                     self._started_at[replica] = now
+
+
+def _as_departure(fact: Fact) -> Fact:
+    """A training replica that loses a node on request has left the job, like a replica with one node."""
+    if isinstance(fact, Interrupted) and fact.has_node_left and fact.step is not None:
+        return fact._replace(text=f"the launcher on {join_names(fact.hosts)} stopped", is_failure=False)
+    return fact

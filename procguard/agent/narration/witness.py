@@ -16,6 +16,7 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.errors import ReplicaGroupLost
 from procguard.system.proc import process_name
+from procguard.wire.messages import Cause, CauseKind
 
 NODE_LOST_MARKER = " was lost: "
 
@@ -66,7 +67,8 @@ class Witness:
             why = why.replace(name, host)
         has_crashed = REMOTE_FAILURE_MARKER in why
         is_failure = has_crashed or NODE_LOST_MARKER in why
-        self._interrupt(Interrupted(why, None, list(named.values()), is_failure, has_crashed))
+        fact = Interrupted(why, None, list(named.values()), is_failure, has_crashed)
+        self._interrupt(fact._replace(has_node_left=f"{NODE_LOST_MARKER}{Cause(CauseKind.LEFT)}" in why))
 
     def failed(self) -> None:
         """Report the first failure among this node's workers, which have all exited."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
-from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
+from procguard.wire.feed_messages import CAUSE_MAX, NOTE_KINDS, EventKind, FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.messages import Incarnation
 
 EVENTS_MAX, PAGE_MAX = 10_000, 250
@@ -58,7 +58,7 @@ class Feed:
         if request.feed != name and now - self._active_at > request.uptime_s:
             return FeedAnswer(uptime_s=request.uptime_s)
         for key, note in request.notes:
-            if key not in self._noted and note.kind in (EventKind.NOTE, EventKind.FAILED_START):
+            if key not in self._noted and note.kind in NOTE_KINDS:
                 self._noted.append(key)
                 self.add(note._replace(hosts=note.hosts[:1]), now)
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S

@@ -1,0 +1,69 @@
+"""The report names the host at fault in a replica that spans two hosts, whichever rank is seen to end."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import msgspec
+import pytest
+
+from procguard.admin.report.accounting import LOST_UNSEEN, Entry, apply
+from procguard.admin.report.record import LaunchRecord
+from procguard.wire.feed_messages import EventKind, FeedEvent
+
+
+def event(kind, host, text):
+    return FeedEvent(kind, 5, "a", (host,), text)
+
+
+TRAINING = (
+    FeedEvent(EventKind.JOIN, 0, "a", ("faulty", "healthy"), "1.1"),
+    FeedEvent(EventKind.QUORUM),
+    FeedEvent(EventKind.COMMIT, 5),
+)
+TERMINATED = event(EventKind.FAILURE, "healthy", "exited with code 143 (rank 1)")
+KILLED = event(EventKind.FAILURE_ORIGIN, "faulty", "rank 0 (faulty) was killed by SIGKILL")
+LEFT = event(EventKind.DEPARTURE_ORIGIN, "faulty", "faulty received SIGTERM")
+TIMED_OUT = event(EventKind.FAILURE, "faulty", "heartbeat timed out (rank 0)")
+LOST_PEER = event(EventKind.NOTE, "faulty", "the failed ranks only lost their connection to a peer")
+
+
+def account(*events, feed="first"):
+    record = LaunchRecord()
+    for number, each in enumerate((*TRAINING, *events), 1):
+        apply(record, Entry("first" if each in TRAINING else feed, number, float(number), each))
+        record = msgspec.json.decode(msgspec.json.encode(record), type=LaunchRecord)
+    incidents = [(each.kind, each.hosts, each.root_cause or each.cause) for each in record.incidents]
+    return record.failures, record.host_failures, incidents
+
+
+def one_failure(cause, host="faulty"):
+    return 1, {host: 1}, [("failure", (host,), cause)]
+
+
+@pytest.mark.parametrize("events", list(permutations([TERMINATED, KILLED])))
+def test_a_terminated_rank_is_not_blamed_for_the_crash_that_its_launcher_reports(events):
+    assert account(*events) == one_failure(KILLED.text)
+
+
+@pytest.mark.parametrize("events", list(permutations([TERMINATED, LEFT, LOST_PEER])))
+def test_the_preemption_of_one_node_is_a_departure_of_that_node(events):
+    assert account(*events) == (0, {}, [("departure", ("faulty",), "left (faulty received SIGTERM)")])
+
+
+def test_an_exit_that_no_launcher_explains_is_a_failure_of_its_own_host():
+    assert account(TERMINATED) == one_failure(TERMINATED.text, "healthy")
+
+
+@pytest.mark.parametrize("origin", [KILLED, LEFT])
+def test_an_origin_does_not_replace_a_cause_that_the_lighthouse_has_seen(origin):
+    assert account(TIMED_OUT, origin) == one_failure(TIMED_OUT.text)
+
+
+def test_terminating_the_rank_that_waited_for_a_lost_node_is_not_a_second_failure():
+    assert account(TIMED_OUT, TERMINATED) == one_failure(TIMED_OUT.text)
+
+
+def test_after_a_takeover_the_host_that_did_not_reconnect_is_blamed():
+    partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")
+    assert account(partly_back, feed="second") == one_failure(LOST_UNSEEN)

@@ -1,0 +1,56 @@
+"""What a supervisor reports and prints when it terminates a replica's healthy ranks."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from procguard.admin.report.record import Incident
+from procguard.admin.report.recorder import Recorder
+from procguard.agent.narration import supervised
+from procguard.agent.narration.account import Account
+from procguard.agent.narration.witness import Witness
+from procguard.agent.replicas.link import SupervisorLink
+
+
+@pytest.fixture
+def recorder():
+    return Mock(Recorder, has_no_feed=False, incidents=list)
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_stopping", "expected"),
+    [
+        ("left", False, [("the launcher on far stopped", False)]),
+        ("left", True, [("the launcher on far stopped", False)]),
+        ("connection lost", False, [("far was lost: connection lost", True)]),
+        ("connection lost", True, []),
+    ],
+)
+def test_a_canceled_round_is_attributed_to_the_node_that_ended_it(recorder, cause, is_stopping, expected):
+    facts, nodes = [], [SimpleNamespace(name=name) for name in ("near", "far")]
+    state = SimpleNamespace(round=SimpleNamespace(nodes=nodes, group_rank=0))
+    agent = Account(relay=lambda fact: facts.append(fact) or True)
+    Witness(agent, state, Mock(last_step=5), Mock(take_errors=list)).canceled(f"far was lost: {cause}")
+    link = Mock(SupervisorLink, take_facts=lambda: facts)
+    supervised.ReplicaAccount(Account(), recorder, {"1": link}).poll(is_stopping=is_stopping)
+    reported = [(*call.args, call.kwargs["is_failure"]) for call in recorder.terminated.call_args_list]
+    assert reported == [("1", ["far"], *each) for each in expected]
+
+
+def test_a_terminated_rank_is_named_only_if_no_launcher_explains_its_exit_in_time(recorder, monkeypatch):
+    lines, now = [], [100.0]
+    monkeypatch.setattr(supervised, "time", SimpleNamespace(time=lambda: now[0], monotonic=lambda: now[0]))
+    monkeypatch.setattr(supervised, "log_lines", lines.extend)
+    incident = Incident("key", "failure", 100.0, 5, "1", ("far",), "exited with code 143 (rank 1)")
+    recorder.incidents = lambda: [incident]
+    account = supervised.ReplicaAccount(Account(), recorder, {})
+    account.poll(is_stopping=False)
+    assert lines == []
+    now[0] += 3
+    account.poll(is_stopping=False)
+    assert [line.text for line in lines] == [
+        "step 5: replica 1 (far) exited with code 143 (rank 1). Training waits for a replica."
+    ]
