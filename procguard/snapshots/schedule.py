@@ -43,6 +43,8 @@ class Vote(NamedTuple):
     is_mirroring: bool = False
     mirror_failed: bool = False
     mirror_lacks_memory: bool = False
+    is_withheld: bool = False
+    """The step committed, but its state must not be saved."""
 
     @property
     def abandons_mirror(self) -> bool:

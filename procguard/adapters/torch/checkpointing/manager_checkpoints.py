@@ -52,7 +52,7 @@ class ManagerCheckpoints:
         self._manager, self._membership, self._awaits_quorum = manager, membership, awaits_quorum
         self.state, self.is_open, self._pid = state, True, os.getpid()
         self._can_save_live_state = self._is_writer = True
-        self._has_lost_peer = False
+        self._has_lost_peer = self._is_withholding = False
         self._blocked_at = self._blocked_polls = 0
         self.ctrl_c, self._is_single_rank = CtrlC(), joined.group_world_size == 1
         is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
@@ -103,15 +103,22 @@ class ManagerCheckpoints:
             self.state.first_step_ended()
             self.snapshots.files.close()
 
-    def on_step_ended(self, *, committed: bool, is_writer: bool) -> None:
+    def on_step_ended(self, *, committed: bool, is_writer: bool, is_outvoted: bool = False) -> None:
         if committed:
-            self._has_lost_peer, self._can_save_live_state, self._is_writer = False, True, is_writer
+            # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
+            # whole job must not find its state.
+            self._is_withholding = is_outvoted and not is_writer
+            self._can_save_live_state = not self._is_withholding
+            self._has_lost_peer, self._is_writer = False, is_writer
             self.ctrl_c.step_ended()
             report_rollback(self._unreported_step, self.state.step - 1)
             self._unreported_step = 0
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
-        step = self.state.step if committed else None
-        self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
+        if committed and self._is_withholding:
+            self.snapshots.withhold(wants_stop=wants_stop)
+        else:
+            step = self.state.step if committed else None
+            self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
         if self._manager.has_peers:
             now = self.snapshots.status()
             ages = now.snapshot_age_s, now.checkpoint_age_s
@@ -178,7 +185,7 @@ class ManagerCheckpoints:
             self._blocked_polls += 1
             if self._blocked_polls == BLOCKED_POLLS:
                 why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
-                has_snapshots = self.snapshots.outlives_process
+                has_snapshots = self.snapshots.outlives_process and not self._is_withholding
                 action = "saving the newest snapshot" if has_snapshots else "there is no snapshot to save"
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)

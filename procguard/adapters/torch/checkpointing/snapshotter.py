@@ -401,6 +401,15 @@ class Snapshotter:
             vote = self._mirroring.vote(vote._replace(needs_mirror=self._needs_mirror), time.monotonic())
         self._votes = self._ranks.begin_max(vote)
 
+    def withhold(self, *, wants_stop: bool) -> None:
+        """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
+        self.wait()
+        self._newest = self._resumed_slot = None
+        for buffer in self._buffers:
+            buffer.slot.clear()
+        self._num_votes += 1
+        self._votes = self._ranks.begin_max(Vote(wants_stop=wants_stop, is_withheld=True))
+
     def step_ended(self, step: int) -> bool:
         """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
         votes, self._votes = self._votes, None
@@ -409,6 +418,8 @@ class Snapshotter:
         agreed = Vote(*map(bool, votes()))
         if agreed.is_discarded:
             return False
+        if agreed.is_withheld:
+            return agreed.wants_stop
         plan, self._own_vote = self._schedule.decide(agreed), Vote()
         is_due = self._num_votes <= COMPARE_FIRST or not self._num_votes % COMPARE_EVERY
         is_due = is_due or plan.write_checkpoint or agreed.wants_stop

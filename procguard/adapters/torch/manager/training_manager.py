@@ -410,7 +410,11 @@ class TrainingManager(Manager):
             self._wants_repeat = self._checker.wants_repeat
         self._driver.on_step_ended(committed=commits)
         if self._saving:
-            self._saving.on_step_ended(committed=commits, is_writer=commits and not WriterElection(self).rank)
+            self._saving.on_step_ended(
+                committed=commits,
+                is_writer=commits and not WriterElection(self).rank,
+                is_outvoted=self._machine.is_outvoted,
+            )
         return commits
 
     def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:

@@ -164,6 +164,21 @@ def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_
     runs.assert_trained(12)
 
 
+def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_own_state(runs, make_keeper):
+    keepers = [[make_keeper()] * 2 for _ in range(3)]
+    options = {"check_state_every": 4, "snapshot_every": 1, "checkpoint_every": 5}
+    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}
+        for replica, words in enumerate([["--corrupt-at=4"], [], []]):
+            environ = job | {"REPLICA_GROUP_ID": replica}
+            runs.start(*words, "--faults=8:*:hang", keepers=keepers[replica], environ=environ, **options)
+        until(lambda: len(runs.events("hang")) == 6 and runs.checkpoints.steps(), runs.logs)
+        runs.kill()
+    runs.run(keepers=keepers[0])
+    assert runs.starts()[-1] == 5
+    runs.assert_trained(12)
+
+
 def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
