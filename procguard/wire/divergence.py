@@ -103,6 +103,11 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     return Divergence(furthest[0], odd, majority, healing)
 
 
+def is_verification(participants: Sequence[Participant]) -> bool:
+    reported = (split_checksum(each.data)[1] for each in participants)
+    return any(each is not None and each.healed_at is not None for each in reported)
+
+
 def outvoted_among(participants: Sequence[Participant], divergence: Divergence | None) -> tuple[str, ...]:
     """Return the replicas that differ from a strict majority in ``divergence``, or else did so earlier."""
     if divergence is not None and len(divergence.majority) > len(divergence.odd):

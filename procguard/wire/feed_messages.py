@@ -37,6 +37,8 @@ class EventKind(IntEnum):
     """A launcher's note that it terminated the replica's healthy ranks because of ``text``, on ``hosts``."""
     DEPARTURE_ORIGIN = 11
     """Like ``FAILURE_ORIGIN``, for a node that left gracefully."""
+    DIVERGENCE = 12
+    """A periodic check found that the replica's state differs. Without a majority, no replica is named."""
 
 
 ORIGIN_KINDS = (EventKind.FAILURE_ORIGIN, EventKind.DEPARTURE_ORIGIN)

@@ -14,9 +14,11 @@ from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.wire.codec import decode, encode
+from procguard.wire.divergence import StateChecksum, append_checksum
 from procguard.wire.feed_messages import EventKind, FeedRequest
-from procguard.wire.messages import Cause, CauseKind, LeaveReason, Phase
+from procguard.wire.messages import Cause, CauseKind, LeaveReason, Obituary, Phase
 from tests.lighthouse.health.training_job import ERROR, TrainingJob
+from tests.lighthouse.scenario import KILLED
 
 STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.py", line 171, in get\n'
 
@@ -126,6 +128,61 @@ def test_a_stall_names_a_replica_only_if_the_others_wait_for_it(waiting, culprit
     report = job.report()
     assert (lost(report), report.failures) == ({"stalls": 14}, 0)
     assert [each.replica for each in report.incidents] == [job.health.incidents[0].replica_id] == [culprit]
+
+
+def check_states(job, sums, *, heals=False, healed_at=None):
+    job.advance(1)
+    for name, each in zip(job.members, sums, strict=True):
+        job.trainer(name).step += 1
+        data = append_checksum(b"", StateChecksum(heals, (each,), healed_at))
+        job.request_quorum(name, committed_in=1, data=data)
+    job.await_quorum()
+
+
+@pytest.mark.parametrize(
+    ("sums", "options", "expected"),
+    [
+        ((1, 2, 1), {}, [(12, ("node-b",))]),
+        ((1, 2, 1), {"heals": True}, [(12, ("node-b",)), (13, ("node-b",))]),
+        ((1, 2, 3), {}, [(12, ())]),
+        ((1, 2, 1), {"healed_at": 0}, []),
+    ],
+    ids=["reported", "healed twice", "no majority", "verification of a heal"],
+)
+def test_each_divergence_is_one_incident_that_costs_nothing(sums, options, expected):
+    job = Job()
+    for _ in range(2):
+        check_states(job, sums, **options)
+    report = job.report()
+    assert [(each.step, each.hosts) for each in report.incidents] == expected
+    assert (report.failures, report.lost_s) == (0, 0)
+
+
+def test_a_replica_that_diverges_again_after_its_restart_is_reported_again():
+    job = Job()
+    check_states(job, (1, 1, 2))
+    job.commit()
+    job.kill("c")
+    job.regroup("ab")
+    job.bring_back("c")
+    job.commit()
+    check_states(job, (1, 1, 2))
+    assert [each.kind for each in job.report().incidents] == ["divergence", "failure", "divergence"]
+
+
+def test_a_rollback_includes_the_steps_that_only_an_exit_reported():
+    job = Job("ab")
+    job.advance(1)
+    job.kill("b")
+    job.silence("a")
+    last = job.trainer("a")
+    job.send(last.listener_peer, Obituary(last.job_id, last.token, last.process, KILLED, step=12))
+    job.advance(5)
+    job.join("a", "b", step=11)
+    job.regroup("ab")
+    assert job.quorum.directive.lost_step == 12
+    job.commit()
+    assert [each.steps_lost for each in job.report().incidents] == [1, 1]
 
 
 def test_a_rollback_counts_once_for_overlapping_failures():

@@ -157,6 +157,22 @@ def test_a_replicas_failure_and_its_recovery_take_one_line_each(start, fault, op
     job.expect(0, FIRST, f"step <n>: replica 1 (<host>) {what}. {CONTINUES}", BACK, last)
 
 
+def test_a_diverged_replica_is_named_once_with_its_host(start, tmp_path):
+    script = REPLICA.replace("weights, 1)", "weights, 1, check_state_every=2)").replace("() == 2", "() == 3")
+    job = start(script, "--replicas=3", *REPLICAS[1:]).wait_until_ready(6)
+    job.write("fault-11", "weights += 1")
+    job.read_until("diverged")
+    job.finish()
+    cause = "diverged from the majority, and is not healed"
+    job.expect(
+        0,
+        FIRST.replace("2 replicas", "3 replicas"),
+        f"step <n>: replica 1 (<host>) {cause}. If <*> may_differ.",
+        "Finished at step <n> in <time>. No failures, <n> % goodput. Replicas diverged during training.<*>",
+    )
+    assert cause in stored_report(str(tmp_path / "out"), as_json=False, as_html=False)
+
+
 @pytest.mark.parametrize("is_preempted", [False, True], ids=["lost", "preempted"])
 def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")

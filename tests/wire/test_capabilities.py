@@ -31,7 +31,7 @@ LEVEL_0_MAXIMUM = {
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
 ONLY_IN_LATER_FIELDS = {
     "CheckDecision": 2,
-    "EventKind": 11,
+    "EventKind": 12,
     "HealthState": 5,
     "HealthIncidentKind": 2,
     "Failure": 4,

@@ -30,6 +30,7 @@ from procguard.wire.feed_messages import ORIGIN_KINDS, EventKind, FeedEvent
 from procguard.wire.messages import Cause, CauseKind
 
 INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
+DIVERGENCES_MAX = 100
 TIMED_STEPS_MAX = 20
 """The usual step time is a moving average over about this many steps."""
 NOTE_ERROR_S = 0.5
@@ -43,6 +44,7 @@ _KINDS: dict[EventKind, Kind] = {
     EventKind.DEPARTURE: "departure",
     EventKind.EXCLUSION: "exclusion",
     EventKind.STALL: "stall",
+    EventKind.DIVERGENCE: "divergence",
 }
 
 
@@ -75,6 +77,8 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         record.early_notes.pop(event.replica, None)
     elif event.kind is EventKind.STALL:
         _stall(record, event, at)
+    elif event.kind is EventKind.DIVERGENCE:
+        record.divergences = [*record.divergences, _incident(record, event, at)][-DIVERGENCES_MAX:]
     elif event.kind is EventKind.NOTE:
         _note(record, event, at)
     elif event.kind is EventKind.FAILED_START:
@@ -415,8 +419,8 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     _update(record, lambda each: each is incident, lambda _: explained)
 
 
-def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
-    incident = Incident(
+def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
+    return Incident(
         f"{record.feeds[-1]}/{record.position}/{event.replica}",
         _KINDS[event.kind],
         at,
@@ -428,6 +432,10 @@ def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
         remaining=len(record.members),
         replicas=max(record.replicas, event.replicas),
     )
+
+
+def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
+    incident = _incident(record, event, at)
     record.incidents = [*record.incidents, incident][-INCIDENTS_MAX:]
     if incident.kind == "failure":
         _count_failure(record, event.hosts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from heapq import merge
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
@@ -11,7 +12,7 @@ from procguard.wire.messages import UInt63
 VERSION = 1
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 Outcome = Literal["finished", "stopped", "failed"]
-Kind = Literal["failure", "departure", "exclusion", "stall"]
+Kind = Literal["failure", "departure", "exclusion", "stall", "divergence"]
 CATEGORIES = {
     "detection": "Detection",
     "restart": "Restart",
@@ -123,6 +124,8 @@ class LaunchRecord(Struct):
     failures: UInt63 = 0
     host_failures: dict[str, UInt63] = {}
     incidents: list[Incident] = []
+    divergences: list[Incident] = []
+    """Separate from ``incidents``, because they neither interrupt training nor end with a recovery."""
     spans: list[Span] = []
     pauses: list[tuple[Time, Time]] = []
     """The periods in which incidents kept the whole job from training."""
@@ -140,6 +143,10 @@ class LaunchRecord(Struct):
     timed_steps: UInt63 = 0
     early_notes: dict[str, Note] = {}
     """The diagnoses that arrived before their failure, by replica."""
+
+    @property
+    def all_incidents(self) -> list[Incident]:
+        return list(merge(self.incidents, self.divergences, key=lambda each: each.at))
 
     @property
     def observed_s(self) -> float:

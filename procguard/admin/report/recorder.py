@@ -135,7 +135,7 @@ class Recorder:
     def incidents(self) -> list[Incident]:
         """Return this launch's incidents, oldest first."""
         with self._lock:
-            return list(self._journal.record.incidents)
+            return self._journal.record.all_incidents
 
     def finish(self, outcome: Outcome | None) -> Summary:
         """Fetch the last events and write the page. Later calls return the same result."""

@@ -97,7 +97,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
             lost["repeated"] += repeated_s
             steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
         _charge_relaunch(before, after, last_keys, sum(lost.values()) - earlier_s, max(0, steps))
-    incidents = [one for each in records for one in each.incidents if _is_listed(one, each)][-INCIDENTS_MAX:]
+    incidents = [one for each in records for one in each.all_incidents if _is_listed(one, each)]
+    del incidents[:-INCIDENTS_MAX]
     failures = sum(each.failures for each in records)
     hosts: Counter[str] = Counter()
     for each in records:

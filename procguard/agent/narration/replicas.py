@@ -22,6 +22,7 @@ from procguard.system.text import format_duration, join_names
 
 WITNESS_WAIT_S = 2.0
 _RESTARTING = "Restarting it"
+_DIVERGENCE_HINT = "If part of the state is specific to each replica, list its keys in may_differ"
 
 
 @dataclass
@@ -139,7 +140,7 @@ class ReplicaNarrator:
         return event
 
     def _add(self, incident: Incident, now: float) -> None:
-        if incident.kind == "stall":
+        if incident.kind in ("stall", "divergence"):
             self._held.append(_Event(incident.replica, now, incident))
             return
         if (echo := (incident.replica, incident.cause)) in self._printed_starts:
@@ -189,6 +190,9 @@ class ReplicaNarrator:
         if incident.kind == "stall":
             culprit = f" by {subject}" if incident.replica else ""
             return event_line(incident.step, f"training is stalled{culprit}: {incident.cause}")
+        if incident.kind == "divergence":
+            subject = subject if incident.replica else "the replicas"
+            return event_line(incident.step, f"{subject} {incident.cause}", _DIVERGENCE_HINT)
         root_cause = event.root_cause or ("" if event.local else incident.root_cause)
         repeats_exit = root_cause.endswith(f" failed: {incident.cause.partition(' (')[0]}")
         if root_cause and not repeats_exit:

@@ -21,6 +21,7 @@ from procguard.system.text import join_names, printable
 _log = logging.getLogger(__name__)
 
 NO_FEED = "Only this node's failures were counted. For the job's report, upgrade the lighthouse"
+DIVERGED = "Replicas diverged during training"
 
 
 class ReplicaAccount:
@@ -48,6 +49,9 @@ class ReplicaAccount:
             and not (is_stopping and each.kind == "departure")
             and (is_ending or not awaits_origin(each) or time.time() > each.at + WITNESS_WAIT_S)
         ]
+        remarks = self._account.closing_remarks
+        if DIVERGED not in remarks and any(each.kind == "divergence" for each in incidents):
+            remarks.append(DIVERGED)
         log_lines(self._narrator.step(incidents, now, is_ending=is_ending))
         self._account.failures = self._narrator.failures
 

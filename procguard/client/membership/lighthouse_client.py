@@ -38,6 +38,7 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.system.deadlines import SuspensionDetector
+from procguard.system.logs import once_per_console
 from procguard.system.network.addresses import address_toward, is_loopback, is_remote_address
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
@@ -56,6 +57,7 @@ from procguard.wire.messages import (
 )
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""

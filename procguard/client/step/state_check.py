@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from procguard.client.console import recovery_level
 from procguard.client.healing.state_checksum import DeviceSums, state_sum
 from procguard.client.healing.state_tree import matches_any_key
 from procguard.wire.divergence import StateChecksum
@@ -91,7 +92,7 @@ class StateCheck:
             self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
         )
         # Extra checks run after a heal. If one finds the same diverged replicas, do not warn again.
-        level = logging.INFO if is_known else logging.WARNING
+        level = logging.INFO if is_known else recovery_level()
         _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
         self._reported.append(divergence)
         for callback in tuple(self._callbacks):

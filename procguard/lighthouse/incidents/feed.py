@@ -22,12 +22,14 @@ class Feed:
     Attributes:
         members: the replicas that have joined a quorum, and have not ended or been left out since.
         has_lost_member: whether ``members`` has shrunk since the last quorum.
+        diverged: the replicas that were reported as diverged and have not healed since.
         paused_s: the total duration of declared pauses.
     """
 
     def __init__(self, now: float) -> None:
         self.members: dict[str, Incarnation] = {}
         self.has_lost_member = False
+        self.diverged: set[str] = set()
         self.finished_step: int | None = None
         """The step at which a replica last completed training."""
         self.paused_s = 0.0

@@ -7,7 +7,7 @@ import re
 from procguard.lighthouse.members import Job, Member, Slot
 from procguard.wire.divergence import divergence_among, outvoted_among
 from procguard.wire.feed_messages import EventKind, FeedEvent
-from procguard.wire.messages import CauseKind, LeaveReason, Notice, Quorum
+from procguard.wire.messages import CauseKind, Divergence, LeaveReason, Notice, Quorum
 
 HOSTS_MAX = 64
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
@@ -26,9 +26,13 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
         kind = EventKind.FAILURE if quarantine else EventKind.EXCLUSION
         feed.add(_event(kind, job, member, why, idle_s), now)
         job.health.record_dropout(name, why, now)
+    if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
+        # An exit report can name a later step than the last heartbeat did.
+        feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
     sources = _heal_sources(quorum)
     for name, incarnation in members.items():
         if feed.members.get(name) != incarnation:
+            feed.diverged.discard(name)
             event = _event(EventKind.JOIN, job, job.members[name], str(incarnation))
             feed.add(event._replace(detail=sources.get(name, "")), now)
     feed.add(_event(EventKind.QUORUM, job, None, ""), now)
@@ -58,6 +62,21 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
         feed.has_lost_member = True
         if not notice.left_in_good_order:
             job.health.record_dropout(member.replica_id, str(cause), now)
+
+
+def add_divergence(job: Job, divergence: Divergence, now: float) -> None:
+    """Add each replica once, although every later check finds the same difference."""
+    feed = job.feed(now)
+    for name in divergence.odd if divergence.majority else ("",):
+        # Without a majority, a replica that is known to have diverged explains the difference.
+        if name in feed.diverged or (not name and feed.diverged.intersection(divergence.odd)):
+            continue
+        if name in divergence.healing:
+            text = "diverged from the majority, and heals from it"
+        else:
+            feed.diverged.add(name)
+            text = "diverged from the majority, and is not healed" if name else "diverged without a majority"
+        feed.add(_event(EventKind.DIVERGENCE, job, job.members.get(name), text), now)
 
 
 def add_stall(job: Job, name: str, reason: str, now: float) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.health.monitor import Deferral, HealthMonitor
 from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.incidents.feed_events import add_divergence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.outcome.launches import QuorumStart
@@ -28,7 +29,7 @@ from procguard.lighthouse.quorum.rules import (
 from procguard.lighthouse.quorum.standing import CONFIRMED_EXIT_CAUSES, StandingQuorum
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
-from procguard.wire.divergence import divergence_among
+from procguard.wire.divergence import divergence_among, is_verification
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
@@ -384,6 +385,8 @@ class QuorumRequests:
         divergence = divergence_among(quorum.participants)
         if divergence is not None and divergence != job.divergence:
             self._report_divergence(job, divergence, now)
+            if not is_verification(quorum.participants):  # only the trainer knows whether that is harmless
+                add_divergence(job, divergence, now)
 
     def _report_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
         job.divergence, job.diverged_at = divergence, now

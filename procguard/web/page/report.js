@@ -5,7 +5,7 @@ import { clean, count, counted, listed, percent, replicaName, span, timeOfDay } 
 
 const HOSTS_SHOWN_MAX = 10;
 const LANES_SHOWN_MAX = 24;
-const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "busy" };
+const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "busy", divergence: "busy" };
 const OUTCOMES = { finished: ["good", "Finished"], stopped: ["idle", "Stopped"], failed: ["bad", "Failed"] };
 
 const outcomeOf = (launch) => OUTCOMES[launch.outcome] ?? ["busy", "Last seen"];
@@ -44,7 +44,10 @@ function HostTimeline({ report }) {
   const [from, to] = [launches[0].began_at, launches.at(-1).ended_at];
   const x = (at) => Math.min(100, Math.max(0, (100 * (at - from)) / (to - from || 1)));
   const between = (a, b) => ({ left: `${x(a)}%`, right: `${100 - x(b)}%` });
-  const endOf = ({ at, back_s }) => (back_s === null ? (launches.find((one) => one.ended_at >= at)?.ended_at ?? to) : at + back_s);
+  const endOf = ({ kind, at, back_s }) => {
+    if (kind === "divergence") return at;
+    return back_s === null ? (launches.find((one) => one.ended_at >= at)?.ended_at ?? to) : at + back_s;
+  };
   const pauses = report.pauses.map(([a, b]) => `M${x(a)} 0H${x(b)}V1H${x(a)}Z`).join("");
   const lanes = lanesOf(report).map(([host, { spans, incidents }]) => html`<div class="lane">
     <span title=${clean(host)}>${clean(host)}</span>
@@ -54,7 +57,7 @@ function HostTimeline({ report }) {
         title=${`Step ${count(one.step)}: ${clean(one.cause)}`} style=${between(one.at, endOf(one))}></a>`)}</div>
   </div>`);
   return html`<section class="charts"><figure class="stack">
-    <figcaption><b>Timeline per host</b><span><i class="dot good"></i> training <i class="dot bad"></i> failed <i class="dot busy"></i> stalled or excluded <i class="dot"></i> left</span></figcaption>
+    <figcaption><b>Timeline per host</b><span><i class="dot good"></i> training <i class="dot bad"></i> failed <i class="dot busy"></i> stalled, excluded or diverged <i class="dot"></i> left</span></figcaption>
     ${lanes.slice(0, LANES_SHOWN_MAX)}
     ${lanes.length > LANES_SHOWN_MAX && html`<details><summary>${counted(lanes.length - LANES_SHOWN_MAX, "more host")}</summary>${lanes.slice(LANES_SHOWN_MAX)}</details>`}
     <div class="lane"><span></span><p class="axis"><span>${timeOfDay(from)}</span><span>${timeOfDay(to)}</span></p></div>
@@ -68,7 +71,8 @@ function Table({ name, title, headings, rows }) {
   </table></section>`;
 }
 
-function recoveryOf({ back_s, healed_from, steps_lost }) {
+function recoveryOf({ kind, back_s, healed_from, steps_lost }) {
+  if (kind === "divergence") return "";
   return [
     back_s === null ? "did not return" : `after ${duration(back_s)}`,
     healed_from && `healed from ${replicaName(healed_from)}`,
