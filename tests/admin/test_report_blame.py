@@ -67,3 +67,10 @@ def test_terminating_the_rank_that_waited_for_a_lost_node_is_not_a_second_failur
 def test_after_a_takeover_the_host_that_did_not_reconnect_is_blamed():
     partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")
     assert account(partly_back, feed="second") == one_failure(LOST_UNSEEN)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_errors_on_a_surviving_host_are_not_the_root_cause_of_a_lost_one(order):
+    partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")
+    events = partly_back, LOST_PEER._replace(hosts=("healthy",))
+    assert account(*events[::order], feed="second") == one_failure(LOST_UNSEEN)

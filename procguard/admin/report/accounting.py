@@ -349,7 +349,7 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     name, noted_at = event.replica, at - event.delay_s
-    note = Note(event.text, event.detail, max(record.began_at, noted_at - event.seconds))
+    note = Note(event.text, event.detail, max(record.began_at, noted_at - event.seconds), event.hosts)
     if (incident := _incident_at(record, name, noted_at)) is not None:
         _explain(record, incident, note)
     elif name in record.members:
@@ -402,6 +402,8 @@ def _failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     # Once a node has left, its ranks' errors only show that their peers were terminated.
     if incident.root_cause or (incident.has_origin and incident.kind == "departure"):
+        return
+    if incident.cause == LOST_UNSEEN and {*note.hosts} - {*incident.hosts}:  # a survivor saw only the effects
         return
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
     # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.

@@ -70,6 +70,8 @@ class Note(Struct, frozen=True):
     root_cause: str
     line: str
     began_at: Time
+    hosts: tuple[str, ...] = ()
+    """The launcher's host."""
 
 
 class Span(Struct, frozen=True):
