@@ -14,9 +14,9 @@ from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.wire.codec import decode, encode
-from procguard.wire.divergence import StateChecksum, append_checksum
+from procguard.wire.divergence import OUTVOTED_MARKER, StateChecksum, append_checksum
 from procguard.wire.feed_messages import EventKind, FeedRequest
-from procguard.wire.messages import Cause, CauseKind, LeaveReason, Obituary, Phase
+from procguard.wire.messages import Cause, CauseKind, LeaveReason, Obituary, Phase, StopScope
 from tests.lighthouse.health.training_job import ERROR, TrainingJob
 from tests.lighthouse.scenario import KILLED
 
@@ -168,6 +168,59 @@ def test_a_replica_that_diverges_again_after_its_restart_is_reported_again():
     job.commit()
     check_states(job, (1, 1, 2))
     assert [each.kind for each in job.report().incidents] == ["divergence", "failure", "divergence"]
+
+
+def test_the_report_states_that_the_job_continues_with_a_diverged_state():
+    job = Job()
+    check_states(job, (1, 1, 2))
+    job.kill("a", "b")
+    job.advance(1)
+    job.request_quorum("c", committed_in=1, data=OUTVOTED_MARKER)
+    job.await_quorum()
+    last = job.report().incidents[-1]
+    assert last.hosts == ("node-c",) and last.cause.endswith("the job continues with its state")
+
+
+def test_a_divergence_that_an_earlier_lighthouse_reported_is_not_repeated():
+    job = Job("a")
+    job.join("b", step=11)
+    for name, text, checksum in ("b", OUTVOTED_MARKER, 2), ("a", b"", 1):
+        job.request_quorum(
+            name, committed_in=1, data=append_checksum(text, StateChecksum(False, (checksum,)))
+        )
+    job.await_quorum()
+    assert job.job().divergence and job.report().incidents == []
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_preempted_replica_departs_once_although_it_saves_while_the_others_train(is_killed):
+    job = Job()
+    job.request_quorum("c", committed_in=1, stops=StopScope.GROUP, stop_reason="SIGTERM")
+    job.request("a", "b")
+    job.await_quorum()
+    job.regroup("ab")
+    job.commit(3)
+    job.kill("c") if is_killed else job.leave("c", 11, LeaveReason.STOPPED)
+    expected = [("departure", "left (SIGTERM)"), ("failure", "killed by SIGKILL")]
+    assert [(each.kind, each.cause) for each in job.report().incidents] == expected[: 1 + is_killed]
+
+
+def test_steps_that_a_returning_replica_still_has_are_not_lost():
+    job = Job("ab")
+    killed_at = job.now
+    job.kill("a", "b")
+    job.advance(5)
+    job.join("a", step=2)
+    job.regroup("a")
+    job.commit(2)
+    assert job.report().steps_lost == 9
+    job.join("b", step=11)
+    job.request("b")
+    job.commit(2)
+    report = job.report()
+    assert (report.step, report.steps_lost, job.journal.record.steps_regained) == (12, 3, 6)
+    assert [each.steps_lost for each in report.incidents] == [3, 3]
+    assert report.lost_s == pytest.approx(job.now - killed_at - 1)
 
 
 def test_a_rollback_includes_the_steps_that_only_an_exit_reported():

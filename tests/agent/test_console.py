@@ -163,7 +163,7 @@ def test_a_diverged_replica_is_named_once_with_its_host(start, tmp_path):
     job.write("fault-11", "weights += 1")
     job.read_until("diverged")
     job.finish()
-    cause = "diverged from the majority, and is not healed"
+    cause = "diverged from the majority"
     job.expect(
         0,
         FIRST.replace("2 replicas", "3 replicas"),

@@ -23,6 +23,7 @@ from procguard.admin.report.record import (
     Origin,
     Outcome,
     Pause,
+    Rollback,
     Span,
 )
 from procguard.exit_codes import STOPPED
@@ -61,7 +62,7 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
     feed, number, at, event = entry
     if feed not in record.feeds:
         record.feeds, record.position, record.declared_s = [*record.feeds, feed][-FEEDS_MAX:], 0, 0.0
-        record.began_at = record.began_at or at
+        record.began_at, record.rollback = record.began_at or at, None
         _pause(record, at)
     if feed != record.feeds[-1] or (number is not None and number <= record.position):
         return
@@ -167,7 +168,7 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
     _deduct(parts, [*parts], pause.steps * record.step_s)
     _deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
     for category, seconds in parts.items():
-        _charge(record, pause, category, seconds)
+        _charge(record, pause.keys, category, seconds)
     if pause.keys:
         began_at = pause.marked_at - max(0.0, total_s - pause.steps * record.step_s)
         record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
@@ -181,21 +182,22 @@ def _deduct(parts: dict[str, float], order: list[str], seconds: float) -> None:
         seconds -= taken_s
 
 
-def _charge(record: LaunchRecord, pause: Pause, category: str, seconds: float, steps: int = 0) -> None:
-    _add(record.lost_s, category, seconds)
+def _charge(record: LaunchRecord, keys: set[str], category: str, seconds: float, steps: int = 0) -> None:
+    """Add a loss to the totals and to the incidents in ``keys``. Negative amounts are refunds."""
+    record.lost_s[category] = max(0.0, record.lost_s.get(category, 0.0) + seconds)
     record.steps_lost += steps
     # A stall that ended in a failure was the time to detect that failure.
-    kinds = {each.key: each.kind for each in record.incidents if each.key in pause.keys}
+    kinds = {each.key: each.kind for each in record.incidents if each.key in keys}
     sharing = {key for key, kind in kinds.items() if kind in ("failure", "exclusion")}
     sharing = sharing or {key for key, kind in kinds.items() if kind == "stall"}
-    shares = {key: seconds / len(sharing or pause.keys) for key in sharing or pause.keys}
+    shares = {key: seconds / len(sharing or keys) for key in sharing or keys}
     _update(
         record,
-        lambda each: each.key in pause.keys,
+        lambda each: each.key in keys,
         lambda each: replace(
             each,
-            lost_s=each.lost_s + seconds,
-            share_s=each.share_s + shares.get(each.key, 0.0),
+            lost_s=max(0.0, each.lost_s + seconds),
+            share_s=max(0.0, each.share_s + shares.get(each.key, 0.0)),
             steps_lost=each.steps_lost + steps,
         ),
     )
@@ -236,6 +238,8 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     for name, member in list(record.members.items()):
         if name and member.feed != record.feeds[-1]:
             _lose(record, name, member.hosts, at)
+    if not pause.needs_quorum:
+        before += _regain(record, before, event.step)
     if pause.needs_quorum or pause.category == "stalls":
         _mark(pause, pause.category, at)
     else:
@@ -245,12 +249,28 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if event.step > before:
         _redate_lost_nodes(record, pause, event.step, at)
     elif event.step < before:
-        # Steps from before this launch are not part of its observed time.
-        useful_s = max(0.0, record.observed_s - sum(record.lost_s.values()))
-        seconds = min((before - event.step) * record.step_s, useful_s)
-        _charge(record, pause, "repeated", seconds, before - event.step)
-        record.productive_s *= 1 - seconds / useful_s if useful_s else 1.0
+        _roll_back(record, pause, before, before - event.step)
     record.step = event.step
+
+
+def _roll_back(record: LaunchRecord, pause: Pause, reached: int, steps: int) -> None:
+    # Steps from before this launch are not part of its observed time.
+    useful_s = max(0.0, record.observed_s - sum(record.lost_s.values()))
+    seconds = min(steps * record.step_s, useful_s)
+    productive_s = record.productive_s * (seconds / useful_s) if useful_s else 0.0
+    _charge(record, pause.keys, "repeated", seconds, steps)
+    record.productive_s -= productive_s
+    record.rollback = Rollback(reached, seconds / steps, productive_s / steps, {*pause.keys})
+
+
+def _regain(record: LaunchRecord, before: int, step: int) -> int:
+    """Refund and count the rolled-back steps that the job skips, because a joining replica has them."""
+    if (rollback := record.rollback) is None or (steps := min(step, rollback.step) - before) <= 0:
+        return 0
+    _charge(record, rollback.keys, "repeated", -steps * rollback.lost_s, -steps)
+    record.productive_s += steps * rollback.productive_s
+    record.steps_regained += steps
+    return steps
 
 
 def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:

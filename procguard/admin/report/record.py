@@ -107,6 +107,15 @@ class Pause(Struct):
     """The incidents that are charged for it."""
 
 
+class Rollback(Struct, frozen=True):
+    """What each step of a rollback from ``step`` was charged, and to which incidents."""
+
+    step: UInt63
+    lost_s: Time
+    productive_s: Time
+    keys: set[str]
+
+
 class LaunchRecord(Struct):
     version: int = VERSION
     serial: UInt63 = 0
@@ -123,6 +132,8 @@ class LaunchRecord(Struct):
     """The time that was not lost, weighted by the fraction of replicas that trained."""
     lost_s: dict[str, Time] = {}
     steps_lost: UInt63 = 0
+    steps_regained: UInt63 = 0
+    """Rolled-back steps that a returning replica still had. They are not part of ``steps_lost``."""
     failures: UInt63 = 0
     host_failures: dict[str, UInt63] = {}
     incidents: list[Incident] = []
@@ -139,6 +150,7 @@ class LaunchRecord(Struct):
     members: dict[str, Member] = {}
     replicas: UInt63 = 0
     pause: Pause | None = None
+    rollback: Rollback | None = None
     declared_s: Time = 0.0
     """The last feed's total of declared pauses."""
     step_s: Time = 0.0

@@ -56,6 +56,7 @@ class Summary(NamedTuple):
     """The page's path or URL, or empty if there is none."""
     repeated_steps: int | None = None
     """The recorded steps of the previous launch that this one had to repeat. None in a first launch."""
+    steps_regained: int = 0
 
 
 class Recorder:
@@ -154,7 +155,9 @@ class Recorder:
             ratio = goodput(record.productive_s, record.observed_s)
             previous, first = self._previous_step, record.first_step
             repeated = None if previous is None or first is None else max(0, previous - first)
-            self._summary = Summary(record.step, duration_s, record.failures, ratio, self._page, repeated)
+            self._summary = Summary(
+                record.step, duration_s, record.failures, ratio, self._page, repeated, record.steps_regained
+            )
         return self._summary
 
     def close(self) -> None:

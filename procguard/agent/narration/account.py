@@ -112,6 +112,8 @@ class Account:
         if summary and (steps := summary.repeated_steps) is not None:
             repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
             remarks.insert(0, f"These figures cover only this launch{repeats}")
+        if summary and summary.steps_regained:
+            remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
         log_lines([last_line(outcome.capitalize(), step, duration_s, *figures, *remarks)])
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:

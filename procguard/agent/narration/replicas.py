@@ -57,6 +57,7 @@ class ReplicaNarrator:
         self._held: list[_Event] = []
         self._printed_starts: deque[tuple[str, str]] = deque(maxlen=INCIDENTS_MAX)
         """The replica and text of each printed failed start that the lighthouse has yet to echo."""
+        self._divergence_hint = _DIVERGENCE_HINT
         self._seen: set[str] = set()
         self._ended: set[str] = set()
         self._raised: set[str] = set()
@@ -192,7 +193,8 @@ class ReplicaNarrator:
             return event_line(incident.step, f"training is stalled{culprit}: {incident.cause}")
         if incident.kind == "divergence":
             subject = subject if incident.replica else "the replicas"
-            return event_line(incident.step, f"{subject} {incident.cause}", _DIVERGENCE_HINT)
+            hint, self._divergence_hint = self._divergence_hint, ""
+            return event_line(incident.step, f"{subject} {incident.cause}", hint)
         root_cause = event.root_cause or ("" if event.local else incident.root_cause)
         repeats_exit = root_cause.endswith(f" failed: {incident.cause.partition(' (')[0]}")
         if root_cause and not repeats_exit:

@@ -42,15 +42,17 @@ class ReplicaAccount:
             self._has_delegated = True
             delegate_to_trainers()
             self._account.closing_remarks.append(NO_FEED)
+        recorded = self._recorder.incidents()
         incidents = [
             each
-            for each in self._recorder.incidents()
+            for each in recorded
             if (each.back_s is None or each.at + each.back_s > self._began_at)
+            and (each.kind != "divergence" or each.at > self._began_at)
             and not (is_stopping and each.kind == "departure")
             and (is_ending or not awaits_origin(each) or time.time() > each.at + WITNESS_WAIT_S)
         ]
         remarks = self._account.closing_remarks
-        if DIVERGED not in remarks and any(each.kind == "divergence" for each in incidents):
+        if DIVERGED not in remarks and any(each.kind == "divergence" for each in recorded):
             remarks.append(DIVERGED)
         log_lines(self._narrator.step(incidents, now, is_ending=is_ending))
         self._account.failures = self._narrator.failures

@@ -23,6 +23,7 @@ class Feed:
         members: the replicas that have joined a quorum, and have not ended or been left out since.
         has_lost_member: whether ``members`` has shrunk since the last quorum.
         diverged: the replicas that were reported as diverged and have not healed since.
+        stopping: the replicas whose departure is recorded, although their processes have yet to leave.
         paused_s: the total duration of declared pauses.
     """
 
@@ -30,6 +31,7 @@ class Feed:
         self.members: dict[str, Incarnation] = {}
         self.has_lost_member = False
         self.diverged: set[str] = set()
+        self.stopping: set[tuple[str, Incarnation]] = set()
         self.finished_step: int | None = None
         """The step at which a replica last completed training."""
         self.paused_s = 0.0

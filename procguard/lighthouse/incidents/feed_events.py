@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from procguard.lighthouse.members import Job, Member, Slot
-from procguard.wire.divergence import divergence_among, outvoted_among
+from procguard.wire.divergence import divergence_among, is_verification, outvoted_among
 from procguard.wire.feed_messages import EventKind, FeedEvent
-from procguard.wire.messages import CauseKind, Divergence, LeaveReason, Notice, Quorum
+from procguard.wire.messages import Cause, CauseKind, Divergence, LeaveReason, Notice, Quorum
 
 HOSTS_MAX = 64
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
@@ -21,6 +21,11 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     for name in sorted(feed.members.keys() - members.keys()):
         member = job.members[name]
         quarantine = member.health.quarantine
+        if member.stop_sent_step is not None and not quarantine:  # it saves its state before it leaves
+            feed.stopping.add((name, member.incarnation))
+            cause = Cause(CauseKind.LEFT, text=member.stop_reason)
+            feed.add(_event(EventKind.DEPARTURE, job, member, str(cause)), now)
+            continue
         why = f"quarantined: {quarantine.blame.reason}" if quarantine else "did not join the quorum in time"
         idle_s = 0.0 if quarantine else member.watchdog.idle_s(now)
         kind = EventKind.FAILURE if quarantine else EventKind.EXCLUSION
@@ -29,13 +34,18 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
         # An exit report can name a later step than the last heartbeat did.
         feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
-    sources = _heal_sources(quorum)
+    sources, outvoted = _heal_sources(quorum), outvoted_among(quorum.participants, None)
     for name, incarnation in members.items():
         if feed.members.get(name) != incarnation:
-            feed.diverged.discard(name)
+            feed.stopping.discard((name, incarnation))
+            if name in outvoted:  # before a takeover or an exclusion
+                feed.diverged.add(name)
+            else:
+                feed.diverged.discard(name)
             event = _event(EventKind.JOIN, job, job.members[name], str(incarnation))
             feed.add(event._replace(detail=sources.get(name, "")), now)
     feed.add(_event(EventKind.QUORUM, job, None, ""), now)
+    _add_diverged_survivors(job, quorum, now)
     feed.members, feed.has_lost_member = members, False
 
 
@@ -51,6 +61,10 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     else:
         is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
         kind = EventKind.FINISH if notice.has_finished or is_silent_exit else EventKind.DEPARTURE
+    if (stopped := (member.replica_id, member.incarnation)) in feed.stopping:
+        feed.stopping.remove(stopped)
+        if kind is EventKind.DEPARTURE:
+            return
     undetected_s = 0.0
     if cause.kind in (CauseKind.STALLED, CauseKind.STOPPED):
         undetected_s = job.health.progress.gap_s(now)
@@ -64,9 +78,12 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
             job.health.record_dropout(member.replica_id, str(cause), now)
 
 
-def add_divergence(job: Job, divergence: Divergence, now: float) -> None:
+def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float) -> None:
     """Add each replica once, although every later check finds the same difference."""
     feed = job.feed(now)
+    feed.diverged.difference_update(divergence.healing)
+    if is_verification(quorum.participants):  # only the trainer knows whether that is harmless
+        return
     for name in divergence.odd if divergence.majority else ("",):
         # Without a majority, a replica that is known to have diverged explains the difference.
         if name in feed.diverged or (not name and feed.diverged.intersection(divergence.odd)):
@@ -75,8 +92,18 @@ def add_divergence(job: Job, divergence: Divergence, now: float) -> None:
             text = "diverged from the majority, and heals from it"
         else:
             feed.diverged.add(name)
-            text = "diverged from the majority, and is not healed" if name else "diverged without a majority"
+            text = "diverged from the majority" if name else "diverged without a majority"
         feed.add(_event(EventKind.DIVERGENCE, job, job.members.get(name), text), now)
+
+
+def _add_diverged_survivors(job: Job, quorum: Quorum, now: float) -> None:
+    """Report if only diverged replicas have the newest state, which thereby becomes the job's."""
+    feed, holders = job.feed(now), _up_to_date(quorum)
+    if {*holders} <= feed.diverged.intersection(outvoted_among(quorum.participants, None)):
+        for name in holders:
+            feed.diverged.remove(name)
+            text = "had diverged, but no other replica is up to date, so the job continues with its state"
+            feed.add(_event(EventKind.DIVERGENCE, job, job.members[name], text), now)
 
 
 def add_stall(job: Job, name: str, reason: str, now: float) -> None:
@@ -99,13 +126,17 @@ def _own_frame(stack: str) -> str:
     return "".join(f"{path.rpartition('/')[2]}:{line} in {name}" for path, line, name in (own or frames)[-1:])
 
 
+def _up_to_date(quorum: Quorum) -> list[str]:
+    newest = max((each.step, each.committed_in) for each in quorum.participants)
+    return [each.replica_id for each in quorum.participants if (each.step, each.committed_in) == newest]
+
+
 def _heal_sources(quorum: Quorum) -> dict[str, str]:
     """Return the source that ``client.step.heal_plan`` first assigns to rank 0 of each outdated replica."""
-    newest = max((each.step, each.committed_in) for each in quorum.participants)
-    sources = [each.replica_id for each in quorum.participants if (each.step, each.committed_in) == newest]
+    holders = dict.fromkeys(_up_to_date(quorum))
     outvoted = outvoted_among(quorum.participants, divergence_among(quorum.participants))
-    sources = [name for name in sources if name not in outvoted] or sources
-    behind = [each for each in quorum.participants if (each.step, each.committed_in) != newest]
+    sources = [name for name in holders if name not in outvoted] or [*holders]
+    behind = [each for each in quorum.participants if each.replica_id not in holders]
     return {
         each.replica_id: sources[(nth + each.commit_failures) % len(sources)]
         for nth, each in enumerate(behind)

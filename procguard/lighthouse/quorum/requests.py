@@ -29,7 +29,7 @@ from procguard.lighthouse.quorum.rules import (
 from procguard.lighthouse.quorum.standing import CONFIRMED_EXIT_CAUSES, StandingQuorum
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
-from procguard.wire.divergence import divergence_among, is_verification
+from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
@@ -385,8 +385,7 @@ class QuorumRequests:
         divergence = divergence_among(quorum.participants)
         if divergence is not None and divergence != job.divergence:
             self._report_divergence(job, divergence, now)
-            if not is_verification(quorum.participants):  # only the trainer knows whether that is harmless
-                add_divergence(job, divergence, now)
+            add_divergence(job, quorum, divergence, now)
 
     def _report_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
         job.divergence, job.diverged_at = divergence, now

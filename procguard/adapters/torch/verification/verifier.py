@@ -15,9 +15,17 @@ from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.machine import Round
 from procguard.client.step.train_state import TrainState
 from procguard.errors import ReplicasDiverged
+from procguard.system.text import join_names
 from procguard.wire.divergence import has_diverged
 
 _log = logging.getLogger(__name__)
+
+
+def _likely_cause(current: Round) -> str:
+    if not (current.plan and current.quorum and current.plan.outvoted):
+        return "The loop's updates depend on"
+    names = join_names([current.quorum.participants[rank].replica_id for rank in current.plan.outvoted])
+    return f"Replica {names} had diverged from the majority. Its hardware is faulty, or the updates depend on"
 
 
 class Verifier:
@@ -60,7 +68,7 @@ class Verifier:
         elif found[0]:
             raise ReplicasDiverged(
                 f"the replicas end with different weights after step {step}: {format_keys(found[0])}. "
-                "The loop's updates depend on a counter or metric of each replica's own. Count with "
+                f"{_likely_cause(current)} a counter or metric of each replica's own. Count with "
                 "loader.epochs(n) or manager.steps(n), and register other state with "
                 "manager.register_state_dict_fn(). List parameters that are meant to differ in may_differ"
             )

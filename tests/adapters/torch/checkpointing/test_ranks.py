@@ -179,6 +179,17 @@ def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_
     runs.assert_trained(12)
 
 
+def test_the_error_about_different_final_weights_names_the_replica_that_had_diverged(runs):
+    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        job, ranks = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
+        for replica, words in enumerate([[], ["--corrupt-at=5"], []]):
+            ranks += runs.start(
+                *words, ranks=1, environ=job | {"REPLICA_GROUP_ID": replica}, check_state_every=5
+            )
+        assert all(runs.wait(ranks))
+    assert "Replica 1 had diverged from the majority" in runs.logs()
+
+
 def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
