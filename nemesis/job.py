@@ -15,6 +15,9 @@ from nemesis.observed_job import ObservedJob
 STATUS_POLL_S = 2.0
 """Each ``procguard status`` is a new process."""
 
+STEPS_UNTIL_LEASE = 4
+"""The healing step, the two steps that verify it, and the step that obtains the lease."""
+
 
 class Job(ObservedJob):
     """A job whose processes the injector can signal individually."""
@@ -90,6 +93,10 @@ class Job(ObservedJob):
 
         self.wait(lambda: all(map(has_recovered, replicas)), f"replicas {replicas} to train together")
         self.log(f"replicas {replicas} train at step {self.step()}")
+
+    def wait_for_lease(self) -> None:
+        """Wait until the replicas can train without the lighthouse, which verifies the steps after a heal."""
+        self.recover(steps=STEPS_UNTIL_LEASE)
 
     def wait_for_exit(self) -> None:
         """Wait until all launchers have exited and have left no process behind."""

@@ -69,7 +69,7 @@ def partition(job: Job) -> None:
 @fault(fits=lambda layout: layout.separate, is_slow=True)
 def lighthouse_cut(job: Job) -> None:
     """Make the separate lighthouse unreachable for 20 seconds, which is within its lease."""
-    job.recover()  # after the previous fault's healing step, the replicas need the lighthouse for a new lease
+    job.wait_for_lease()
     job.cluster.network.connect(None, False)
     job.sleep(20)
     job.cluster.network.connect(None, True)

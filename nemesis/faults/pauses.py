@@ -49,6 +49,7 @@ def suspend(job: Job) -> None:
 @fault(is_slow=True)
 def lighthouse_down(job: Job) -> None:
     """Suspend the lighthouse beyond its lease. Training must last for the lease, and resume afterward."""
+    job.wait_for_lease()
     with job.suspended(job.cluster.lighthouse()):
         began = time.monotonic()
         job.sleep(LEASE_USED_S)
