@@ -28,6 +28,17 @@ def _likely_cause(current: Round) -> str:
     return f"Replica {names} had diverged from the majority. Its hardware is faulty, or the updates depend on"
 
 
+def _suspect_source(current: Round) -> str:
+    """A corrupt source looks the same as unregistered state on all the replicas that healed from it."""
+    divergence = current.plan.divergence if current.plan else None
+    if divergence is None or len(divergence.odd) <= len(divergence.majority):
+        return ""
+    return (
+        f". Most replicas differ from replica {join_names(divergence.majority)}. If all state is registered, "
+        "that replica may be corrupt: check its hardware, and resume from an earlier checkpoint"
+    )
+
+
 class Verifier:
     """The checks of ``TrainingManager.verify_heals``. ``covers`` selects the key paths to compare."""
 
@@ -85,10 +96,10 @@ class Verifier:
         healed_at = current.state_sum.healed_at if current.state_sum else None
         if not is_suspect or current.state is None or healed_at is None:
             return
-        if not self._needs_peer_state(current.state["user"], healed_at):
+        if not self._needs_peer_state(current.state["user"], healed_at, _suspect_source(current)):
             current.state = current.state | {"user": {}}
 
-    def _needs_peer_state(self, peers: Any, healed_at: int) -> bool:
+    def _needs_peer_state(self, peers: Any, healed_at: int, suspicion: str) -> bool:
         """Log how the states differ. Only a finite, essential difference beyond rounding needs a heal."""
         step = self._state.progress.step
         found = compare(self._state.parts(), peers, self._essential, self._covers, max(1, step - healed_at))
@@ -98,11 +109,12 @@ class Verifier:
             _log.warning("%s, which has NaN or infinite values in %s", text, keys)
         elif found.errors:
             text += f" in {format_keys(found.errors)}"
+            cause = found.likely_cause() + suspicion
             if self._check.record_harmful_mismatch():
-                self._error = f"Healing again did not help. {text}. Likely cause: {found.likely_cause()}"
+                self._error = f"Healing again did not help. {text}. Likely cause: {cause}"
                 self._manager.request_stop("job", self._error)
             else:
-                _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
+                _log.warning("%s, and heals again. Likely cause: %s", text, cause)
             return True
         if found.rounding:
             _log.warning("%s by rounding errors in %s", text, format_keys(found.rounding))

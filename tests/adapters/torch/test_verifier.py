@@ -1,0 +1,33 @@
+"""The warning of a replica that heals again."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from procguard.adapters.torch.verification.verifier import Verifier
+from procguard.client.step.heal_check import HealCheck
+from procguard.wire.divergence import StateChecksum
+from procguard.wire.messages import Divergence
+
+
+@pytest.mark.parametrize(("healed", "is_source_named"), [(("a",), False), (("a", "b"), True)])
+def test_the_source_is_named_if_it_overrules_a_majority(caplog, healed, is_source_named):
+    state = Mock(parts=lambda: {"model": {"weight": torch.ones(2)}}, progress=Mock(step=9))
+    manager, model = Mock(replica_id=lambda: "a"), torch.nn.Linear(1, 1)
+    verifier = Verifier(manager, state, lambda _: True, HealCheck(None), model, [], ["model"])
+    current = SimpleNamespace(
+        quorum=None,
+        plan=Mock(divergence=Divergence(9, healed, ("c",), healed)),
+        state_sum=StateChecksum(True, (1,), 8),
+        state={"user": {"model": {"weight": torch.zeros(2)}}},
+    )
+    verifier.before_load(current)
+    assert "'model.weight', and heals again" in caplog.text
+    assert ("Most replicas differ from replica c" in caplog.text) == is_source_named
