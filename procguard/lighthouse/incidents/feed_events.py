@@ -54,7 +54,11 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     feed, cause = job.feed(now), notice.cause
     if notice.has_finished:
         feed.finished_step = notice.step
-    if notice.left and feed.finished_step == job.health.progress.step:
+    # A replica that is stopped while it starts up cannot leave gracefully.
+    is_unused = (
+        member.replica_id not in feed.members and member.launch and member.launch.is_obsolete(member.group)
+    )
+    if is_unused or (notice.left and feed.finished_step == job.health.progress.step):
         kind = EventKind.FINISH  # a launcher stops the replicas that a finished job no longer needs
     elif not notice.left or cause.leave_reason is LeaveReason.FAILED:
         kind = EventKind.FAILURE

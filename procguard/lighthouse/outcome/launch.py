@@ -21,6 +21,8 @@ class Node(NamedTuple):
     reported_at: float
     running: tuple[str, ...]
     """The node's replica groups that are running or may be restarted."""
+    obsolete: tuple[str, ...] = ()
+    """The groups that the reply asked the launcher to stop, because the job has ended."""
 
 
 class Replica(Protocol):
@@ -110,6 +112,9 @@ class Launch(Generic[M]):
     def is_holder(self, member: M) -> bool:
         """Return whether this replica was in the last quorum and may still hold the training state."""
         return self.holders.get(member.replica_id) is member and not member.has_exited
+
+    def is_obsolete(self, group: str) -> bool:
+        return any(group in node.obsolete for node in self.nodes.values())
 
     def peer_step(self, member: M) -> int:
         """Return the newest step that a healthy peer of ``member`` has reached."""

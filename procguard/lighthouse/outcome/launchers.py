@@ -68,6 +68,7 @@ class Launchers:
         view = launch.view(now)
         launch.ended_at = min(launch.ended_at, now) if view.is_final else inf
         obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
+        launch.nodes[report.node_rank] = Node(now, tuple(running), tuple(obsolete))
         other_groups_running = launch.is_running(now, report.node_rank) or launch.awaits_exit_code(
             now, report.node_rank
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pytest
 
+from procguard.wire.feed_messages import EventKind, FeedRequest
 from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin, StopScope
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus
 from procguard.wire.snapshot_messages import MemberState
@@ -329,3 +330,19 @@ def test_when_a_replica_finishes_the_launcher_must_stop_only_peers_that_are_behi
     effects = scenario.send(b"launcher", LaunchReport(JOB, "first", 1, 3, 0, False, groups, 0, None))
     (status,) = [each.message for each in effects if isinstance(getattr(each, "message", None), LaunchStatus)]
     assert {"b", "c"} & set(status.obsolete) == {"c"}
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_late_replica_that_its_launcher_was_asked_to_stop_has_not_failed(has_finished):
+    scenario = LaunchScenario()
+    scenario.start("a", "b")
+    scenario.train("a", "b", until=40)
+    scenario.start("c")
+    if has_finished:
+        scenario.finish("a")
+    groups = (GroupReport("c", False, None, None, None),)
+    scenario.send(b"launcher", LaunchReport(JOB, "first", 1, 3, 0, False, groups, 0, None))
+    scenario.kill("c")
+    answer = scenario.send(b"launcher", FeedRequest(JOB, "token", "", 0, scenario.now, False, False, ()))[-1]
+    kinds = [event.kind for _, event in answer.message.events if event.replica == "c"]
+    assert kinds == [EventKind.FINISH if has_finished else EventKind.FAILURE]
