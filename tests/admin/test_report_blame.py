@@ -9,6 +9,7 @@ import pytest
 
 from procguard.admin.report.accounting import LOST_UNSEEN, Entry, apply
 from procguard.admin.report.record import LaunchRecord
+from procguard.admin.report.totals import build_report
 from procguard.wire.feed_messages import EventKind, FeedEvent
 
 
@@ -74,3 +75,23 @@ def test_the_errors_on_a_surviving_host_are_not_the_root_cause_of_a_lost_one(ord
     partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")
     events = partly_back, LOST_PEER._replace(hosts=("healthy",))
     assert account(*events[::order], feed="second") == one_failure(LOST_UNSEEN)
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"),
+    [
+        ("killed by SIGKILL (rank {0})", ["killed by SIGKILL"]),
+        ("exited with code 1 (rank {0}: KeyError)", ["exited with code 1 (KeyError)"]),
+        ("rank {0} on n{0} raised KeyError in f (a.py:3)", ["raised KeyError in f (a.py:3)"]),
+        ("rank 0 (n{0}) was killed by SIGSEGV", ["was killed by SIGSEGV"]),
+        ("killed by SIGKILL (rank 1)", ["killed by SIGKILL (rank 1)"]),
+        ("rank 0 on n raised in a.py:{0}", [f"rank 0 on n raised in a.py:{line}" for line in range(3)]),
+    ],
+)
+def test_one_cause_on_several_ranks_and_hosts_is_one_root_cause(cause, expected):
+    record = LaunchRecord()
+    for nth in range(3):
+        apply(record, Entry("first", nth + 1, 1.0, event(EventKind.FAILURE, f"n{nth}", cause.format(nth))))
+    causes = build_report("", [record]).causes
+    assert [each.cause for each in causes] == expected
+    assert [host for each in causes for host in each.hosts] == ["n0", "n1", "n2"]

@@ -33,6 +33,8 @@ _ENDINGS: dict[Outcome | None, tuple[Kind, str]] = {
 }
 _DETAILS = re.compile(r"[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks: .*|, stacks: .*")
 """Causes that differ only in a duration, a step or a log's path are grouped."""
+_RANKS = re.compile(r"^ranks? [0-9, -]*[0-9]( on \S+| \(\S+\))? | \(rank [0-9]+\)$|(?<= \()rank [0-9]+: ")
+"""The rank and host in a cause. A group of causes names them only if they are always the same."""
 
 
 class Launch(Struct):
@@ -172,7 +174,10 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
         ):
             text = each.root_cause or each.cause
             line = "" if f"({each.line.partition(' ')[0]})" in text else each.line
-            cause = causes.setdefault((_DETAILS.sub("", text), line), RootCause(text, each.line))
+            key = _RANKS.sub("", _DETAILS.sub("", text)), line
+            cause = causes.setdefault(key, RootCause(text, each.line))
+            if _DETAILS.sub("", cause.cause) != _DETAILS.sub("", text):
+                cause.cause = _RANKS.sub("", cause.cause)
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)
