@@ -136,6 +136,19 @@ def test_a_full_disk_is_an_error_without_a_traceback(tmp_path):
     )
 
 
+def test_a_node_that_reads_the_directory_after_the_writer_knows_how_far_the_launch_went_back(tmp_path):
+    def start(attempt, steps, *, is_writer=True):
+        recorder = Recorder(lambda: str(tmp_path), lambda: is_writer)
+        recorder.started(attempt, ["a", "b"])
+        for step in steps:
+            recorder.stepped(step)
+        return recorder
+
+    start(0, (1, 50)).close()
+    assert start(0, (26, 60)).finish(None).repeated_steps == 25
+    assert start(1, (61,), is_writer=False).finish(None).repeated_steps == 25
+
+
 def test_a_later_launch_knows_how_far_it_went_back(tmp_path):
     for steps, repeated in ((1, 50), None), ((26, 60), 25):
         recorder = Recorder(lambda: str(tmp_path), lambda: True)

@@ -265,18 +265,21 @@ class Recorder:
         names = store.launch_names(storage)
         stored = store.read_launch(storage, names[-1]) if names else None
         self._name, self._serial = store.next_name(names), 0
-        if stored is not None:
-            outcome = stored.outcome
-            with self._lock:
-                if self._journal.merge(stored):
-                    self._name, self._serial = names[-1], stored.serial
-                    return outcome
-                self._previous_step = 0 if outcome == "finished" else stored.step
-                # A launch that is rejected, because the directory is in use, must not change it.
-                is_in_use = outcome is None and self._now() - stored.updated_at < IN_USE_S
-                if is_in_use and self._journal.record.first_commit_at is None:
-                    self._name = ""
-        return None
+        if stored is None:
+            return None
+        outcome = stored.outcome
+        with self._lock:
+            is_own = self._journal.merge(stored)
+            has_trained = self._journal.record.first_commit_at is not None
+        previous: LaunchRecord | None = stored
+        if is_own:
+            self._name, self._serial = names[-1], stored.serial
+            previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None
+        elif outcome is None and self._now() - stored.updated_at < IN_USE_S and not has_trained:
+            self._name = ""  # a launch that is rejected, because the directory is in use, must not change it
+        if previous is not None:
+            self._previous_step = 0 if previous.outcome == "finished" else previous.step
+        return outcome if is_own else None
 
     def _warn(self, problem: str) -> None:
         if not self._has_warned:
