@@ -12,6 +12,7 @@ COLUMN_GAP = "  "
 
 
 JOINED_NAMES_MAX = 50
+ELLIPSIS = "..."
 
 
 def printable(text: str) -> str:
@@ -67,6 +68,15 @@ def truncate(text: str, width: int) -> str:
     while text and display_width(text) >= width:
         text = text[: min(len(text), 2 * width) - 1]
     return text + "…"
+
+
+def abridge(text: str, length_max: int) -> str:
+    """Limit ``text`` to ``length_max`` characters. Cut between words if possible, and mark the cut."""
+    if len(text) <= length_max:
+        return text
+    end = length_max - len(ELLIPSIS)
+    space = text.rfind(" ", end * 9 // 10, end + 1)
+    return text[: space if space > 0 else end] + ELLIPSIS
 
 
 def align(

@@ -218,6 +218,19 @@ def test_sigterm_to_every_process_stops_all_nodes_without_further_lines(start):
         job.expect(143, "Running <*>", "Stopped at step <n> after <time>. No failures<*>")
 
 
+def test_a_long_error_of_all_nodes_appears_once_on_each(start):
+    fault = "            raise UsageError('The state differs. ' + 'Register it. ' * 40)\n"
+    script = "from procguard.errors import UsageError\n" + REPLICA.replace("            break\n", fault)
+    options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")
+    jobs = [start(script, *options, f"--node-rank={rank}") for rank in range(2)]
+    jobs[0].wait_until_ready(4).finish()
+    for job in jobs:
+        console = job.launcher.communicate(timeout=60)[1]
+        print(console)
+        assert (job.launcher.returncode, console.count("The state differs")) == (2, 1)
+        assert "job continues" not in console
+
+
 def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
     again = f"import os\nif os.path.exists('fault'):\n    os.remove('fault')\n    {KILL}\n"
     job = start(again + REPLICA, "--replicas=2", "--checkpoint-dir=out").wait_until_ready(2)

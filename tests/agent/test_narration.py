@@ -10,6 +10,7 @@ from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Star
 from procguard.agent.narration.replicas import ReplicaNarrator
 from procguard.agent.narration.wording import Errors
 from procguard.agent.narration.workers import WorkerNarrator
+from procguard.system.text import abridge
 
 KILLED = Incident(
     key="a",
@@ -137,3 +138,43 @@ def test_a_root_cause_that_only_repeats_the_exit_is_omitted():
     incident = replace(KILLED, root_cause="rank 1 on node-3 failed: killed by SIGKILL")
     (line,) = ReplicaNarrator(["0"], "node-0", Errors()).step([incident], 0)
     assert line.text.startswith("step 257: replica 1 (node-3) was killed by SIGKILL.")
+
+
+MESSAGE = "the weights differ: " + "register the state, " * 30
+RAISED = replace(KILLED, cause=f"exited with code 93 (rank 1: {abridge(f'Diverged: {MESSAGE}', 300)})")
+
+
+def test_an_error_of_all_nodes_is_not_repeated_as_their_replicas_exit_one_by_one():
+    narrator = ReplicaNarrator(["0"], "node-0", Errors())
+    facts = [Raised("Diverged", MESSAGE), EXITED, Diagnosed(f"rank 0 raised Diverged: {MESSAGE}")]
+    lines = [line for fact in facts for line in narrator.on_fact("0", fact, 0)]
+    incidents = [replace(RAISED, key=str(n), replica=str(n), remaining=2 - n, replicas=3) for n in range(3)]
+    for count, now in (1, 0.1), (2, 0.5), (3, 1), (3, 9):
+        lines += narrator.step(incidents[:count], now)
+    assert texts(lines) == [f"Diverged: {MESSAGE}"]
+
+
+def test_an_error_that_recurs_after_training_has_continued_names_its_replica():
+    narrator = ReplicaNarrator(["1"], "node-3", Errors())
+    narrator.on_fact("1", Raised("Diverged", MESSAGE), 0)
+    later = replace(RAISED, key="b", replica="0", hosts=("node-0",), step=900, remaining=0)
+    lines = narrator.step([RAISED], 0) + narrator.step([RAISED], 5)
+    lines += narrator.step([RAISED, later], 99) + narrator.step([RAISED, later], 104)
+    what = "exited with code 93 (rank 1: Diverged)"
+    assert texts(lines) == [
+        f"step 257: replica 1 (node-3) {what}. Training continues on 1 of 2 replicas.",
+        f"step 900: replica 0 (node-0) {what}. Training waits for a replica.",
+    ]
+
+
+def test_an_error_that_another_node_raised_a_moment_earlier_appears_once():
+    narrator = ReplicaNarrator(["0"], "node-0", Errors())
+    lines = narrator.step([RAISED], 0) + narrator.on_fact("0", Raised("Diverged", MESSAGE), 1)
+    lines += narrator.step([RAISED, replace(RAISED, key="b", replica="0", remaining=0)], 1.5, is_ending=True)
+    assert texts(lines) == [f"Diverged: {MESSAGE}"]
+
+
+def test_an_abridged_message_that_was_not_printed_is_kept():
+    errors = Errors()
+    errors.add(Raised("Diverged", "the weights differ: check the hardware"))
+    assert errors.shorten(RAISED.cause) == RAISED.cause

@@ -9,7 +9,7 @@ from procguard.admin.report.accounting import Entry, apply
 from procguard.admin.report.record import LaunchRecord
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
 from procguard.system.progress import WARMUP_STEPS
-from procguard.system.text import format_duration
+from procguard.system.text import abridge, format_duration
 from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent
 from procguard.wire.messages import clipped
 
@@ -21,7 +21,8 @@ STALL_STEPS = 10
 def described(kind: EventKind, replica: str, hosts: Sequence[str], text: str, line: str = "") -> FeedEvent:
     """Return an event whose texts can be encoded, whatever a script has put into them."""
     names = tuple(dict.fromkeys(map(clipped, hosts)))
-    return FeedEvent(kind, 0, clipped(replica), names, clipped(text, CAUSE_MAX), clipped(line, CAUSE_MAX))
+    cause = clipped(abridge(text, CAUSE_MAX))
+    return FeedEvent(kind, 0, clipped(replica), names, cause, clipped(line, CAUSE_MAX))
 
 
 class Journal:

@@ -20,6 +20,7 @@ from procguard.agent.diagnosis.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.system.text import abridge
 
 OTHER_NODES_TIMEOUT_S = 8.0
 """How long a diagnosis waits for the other nodes' rank states. Restarts do not wait for a diagnosis."""
@@ -116,7 +117,7 @@ class Collector:
             if failure:
                 state = msgspec.structs.replace(
                     state,
-                    error=state.error or printable(failure.message[: probe.ERROR_CHARS_MAX]),
+                    error=state.error or printable(abridge(failure.message, probe.ERROR_CHARS_MAX)),
                     traceback=printable(failure.traceback[-TRACEBACK_CHARS_MAX:]),
                     exit=printable(failure.text),
                     failed_at=failure.timestamp,

@@ -33,6 +33,7 @@ from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import dump_via_signal
 from procguard.system import proc, stacks
 from procguard.system.decoding import resolved
+from procguard.system.text import abridge
 
 ANSWER_TIMEOUT_S = 2.0
 EXIT_GRACE_S = 1.0
@@ -125,7 +126,7 @@ def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]
             remote, kind = stacks.parse_traceback(error), error.partition(":")[0]
             originals = re.findall(rf"^(?:\w+\.)*({kind}: .*)", error, re.MULTILINE)
             error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
-        yield {**link, "error": error[:ERROR_CHARS_MAX], "stack": [*link["stack"], *remote]}
+        yield {**link, "error": abridge(error, ERROR_CHARS_MAX), "stack": [*link["stack"], *remote]}
         remote = []
 
 

@@ -14,7 +14,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from procguard.admin.report.accounting import INCIDENTS_MAX
+from procguard.admin.report.accounting import INCIDENTS_MAX, awaits_origin
 from procguard.admin.report.record import Incident
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
 from procguard.agent.narration.wording import Errors, Line, counted, event_line, on_hosts, predicate
@@ -42,6 +42,8 @@ class _Event:
 
     @property
     def is_complete(self) -> bool:
+        if self.has_error_line:  # the other replicas may be about to fail with the same error
+            return False
         return bool(self.incident and self.local and not self.local.awaits_diagnosis)
 
 
@@ -62,6 +64,8 @@ class ReplicaNarrator:
         self._ended: set[str] = set()
         self._raised: set[str] = set()
         """The replicas whose current attempt has raised a deliberate error."""
+        self._is_error_current = False
+        """Whether no line since the last deliberate error has stated that training continues."""
 
     def on_fact(self, replica: str, fact: Fact, now: float) -> list[Line]:
         event = self._latest.get(replica)
@@ -70,6 +74,7 @@ class ReplicaNarrator:
         match fact:
             case Raised():
                 self._raised.add(replica)
+                self._is_error_current = True
                 return self._errors.add(fact)
             case Started():
                 self._raised.discard(replica)
@@ -121,6 +126,7 @@ class ReplicaNarrator:
         for incident in recovered.values():
             lines.append(_recovery_line(incident))
             self._errors.forget()
+            self._is_error_current = False
             last = self._latest.get(incident.replica)
             if last and incident.kind != "stall" and (not last.incident or last.incident.key in self._ended):
                 del self._latest[incident.replica]
@@ -150,8 +156,15 @@ class ReplicaNarrator:
         unmatched = (each for each in self._held_failures(incident.replica) if not each.incident)
         event = next(unmatched, self._latest.get(incident.replica))
         if event is None or event.incident is not None or event.was_before_joining:
-            event = self._open(incident.replica, now + WITNESS_WAIT_S * (incident.replica in self._own))
+            # Another node's exception is followed by its diagnosis, and often by the same exception here.
+            has_exited = incident.cause.startswith("exited ") and not awaits_origin(incident)
+            waits = incident.replica in self._own or has_exited or self._repeats_error(incident)
+            event = self._open(incident.replica, now + WITNESS_WAIT_S * waits)
         event.incident = incident
+
+    def _repeats_error(self, incident: Incident | None) -> bool:
+        texts = (incident.cause, incident.root_cause) if incident and self._is_error_current else ()
+        return any(self._errors.shorten(text) != text for text in texts)
 
     def _explain(self, event: _Event, root_cause: str) -> list[Line]:
         event.root_cause = root_cause
@@ -175,7 +188,9 @@ class ReplicaNarrator:
             self.failures += has_failed
             continues = bool(event.incident and event.incident.remaining and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
-            if continues or not (event.has_error_line or event.replica in self._raised):
+            has_raised = event.has_error_line or event.replica in self._raised
+            if continues or not (has_raised or self._repeats_error(event.incident)):
+                self._is_error_current &= not continues
                 yield self._failure_line(event, is_ending)
 
     def _failure_line(self, event: _Event, is_ending: bool) -> Line:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from procguard.agent.narration.facts import Raised
-from procguard.system.text import format_duration, join_names, printable
+from procguard.system.text import ELLIPSIS, format_duration, join_names, printable
 
 MESSAGES_MAX = 1_000
 
@@ -88,7 +88,11 @@ class Errors:
         self._printed.clear()
 
     def shorten(self, text: str) -> str:
-        """Remove the messages that were already printed from ``text``."""
+        """Remove the messages that were already printed from ``text``, even if it has only their start."""
         for message in sorted(filter(None, self._messages), key=len, reverse=True):
             text = text.replace(f": {message}", "")
+        head, _, tail = text.rpartition(ELLIPSIS)
+        for colon in re.finditer(": (?=.)", head):
+            if any(message.startswith(head[colon.end() :]) for message in self._messages):
+                return head[: colon.start()] + tail
         return text

@@ -453,7 +453,7 @@ class Supervision:
                     Topic.DETAIL,
                 )
         elif view.outcome is JobOutcome.RUNNING and self._signal is None:
-            yield Log(f"The job continues on other nodes, at step {view.step}", Topic.RESULT)
+            yield Log(f"Other nodes were still running at step {view.step}", Topic.RESULT)
         elif view.outcome is JobOutcome.RUNNING and self._settings.nodes > 1:
             yield Log(f"This node was stopped on request at step {view.step}", Topic.DETAIL)
         elif view.step:

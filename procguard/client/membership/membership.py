@@ -36,6 +36,7 @@ from procguard.client.membership.listener_supervisor import FailureObserver, Lis
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.errors import ReplicaGroupLost
 from procguard.system.proc import boot_id, pid_namespace, read_stat
+from procguard.system.text import abridge
 from procguard.system.threads import JobThread
 from procguard.transport.base import MemberTransport, RankServer
 from procguard.wire.listener_messages import InQuorum, Joined, Joining, UncaughtError
@@ -299,7 +300,7 @@ class Membership:
         """
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
-        self._supervisor.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
+        self._supervisor.send(UncaughtError(abridge(text, ERROR_CHARACTERS_MAX), exit_code))
 
     def record_leave_reason(self, reason: LeaveReason, step: int) -> None:
         self._departure.record(reason, step)

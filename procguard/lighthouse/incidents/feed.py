@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
+from procguard.system.text import abridge
 from procguard.wire.feed_messages import CAUSE_MAX, NOTE_KINDS, EventKind, FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.messages import Incarnation
 
@@ -44,7 +45,7 @@ class Feed:
         self._noted: deque[str] = deque(maxlen=PAGE_MAX)
 
     def add(self, event: FeedEvent, now: float) -> None:
-        event = event._replace(text=event.text[:CAUSE_MAX], detail=event.detail[:CAUSE_MAX])
+        event = event._replace(text=abridge(event.text, CAUSE_MAX), detail=event.detail[:CAUSE_MAX])
         for entry in filter(None, [self._commit, (now, event)]):
             self._events.append(entry)
             self._count += 1
