@@ -1,7 +1,8 @@
-"""The warning of a replica that heals again."""
+"""Which replica the checks after a heal and at the end of training name."""
 
 from __future__ import annotations
 
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -11,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from procguard.adapters.torch.verification.final_weights import outvoted_rows
 from procguard.adapters.torch.verification.verifier import Verifier
 from procguard.client.step.heal_check import HealCheck
 from procguard.wire.divergence import StateChecksum
@@ -31,3 +33,21 @@ def test_the_source_is_named_if_it_overrules_a_majority(caplog, healed, is_sourc
     verifier.before_load(current)
     assert "'model.weight', and heals again" in caplog.text
     assert ("Most replicas differ from replica c" in caplog.text) == is_source_named
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([1, 5, 1], (1,)),
+        ([1e30, 1, 1 + 1e-6], (0,)),
+        ([0, 0, 1], (2,)),
+        ([0.5, 1, 1, 1, 2], (0, 4)),
+        ([-inf, 1, 1, 2], (3,)),
+        ([-inf, 1, 2], ()),
+        ([1, 2, 3], ()),
+        ([1, 1, 2, 2], ()),
+    ],
+)
+def test_only_a_strict_majority_of_the_compared_replicas_outvotes_final_weights(values, expected):
+    table = torch.tensor([[[7.0] * 3, [value] * 3] for value in values], dtype=torch.float64)
+    assert outvoted_rows(table, [1e-4, 1e-4]) == expected

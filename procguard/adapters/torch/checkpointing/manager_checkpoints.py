@@ -126,6 +126,11 @@ class ManagerCheckpoints:
                 *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
             )
 
+    def discard_state(self) -> None:
+        """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
+        self._is_withholding, self._can_save_live_state = True, False
+        self.snapshots.discard()
+
     def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
         """Write the final checkpoint, once."""
         if not self.is_open:

@@ -401,12 +401,16 @@ class Snapshotter:
             vote = self._mirroring.vote(vote._replace(needs_mirror=self._needs_mirror), time.monotonic())
         self._votes = self._ranks.begin_max(vote)
 
-    def withhold(self, *, wants_stop: bool) -> None:
-        """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
+    def discard(self) -> None:
+        """Drop this rank's part of every snapshot. This is not a collective."""
         self.wait()
         self._newest = self._resumed_slot = None
         for buffer in self._buffers:
             buffer.slot.clear()
+
+    def withhold(self, *, wants_stop: bool) -> None:
+        """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
+        self.discard()
         self._num_votes += 1
         self._votes = self._ranks.begin_max(Vote(wants_stop=wants_stop, is_withheld=True))
 

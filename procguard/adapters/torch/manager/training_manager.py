@@ -268,7 +268,8 @@ class TrainingManager(Manager):
             self._saving.state.loop_ended()
         if self._verifier is not None:
             current = self._round if self._last_committed and not self.should_stop() else None
-            self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout))
+            discard = self._saving.discard_state if self._saving else lambda: None
+            self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout), discard)
 
     def start_gradient_checks(self, model: nn.Module, outliers: bool | None, audit_every: int | None) -> None:
         """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped."""

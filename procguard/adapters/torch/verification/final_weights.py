@@ -2,7 +2,7 @@
 
 Each tensor is summarized by a *sketch*: its norm and its dot products with two fixed pseudorandom vectors.
 Nearly equal tensors have nearly equal sketches, so unlike a checksum, a sketch can distinguish rounding error
-from real divergence.
+from real divergence. After a divergence, a second all-reduce finds the replicas at fault.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -29,6 +29,13 @@ The first steps measure the loop's usual change to the weights outside ``optimiz
 A much larger change after the last step counts as a load.
 """
 NONFINITE_SENTINEL = 1e30
+
+
+class Differences(NamedTuple):
+    errors: list[str]
+    rounding: list[str]
+    outvoted: tuple[int, ...] = ()
+    """The replicas that differ from a strict majority, by their rank in the quorum."""
 
 
 class FinalWeights:
@@ -52,7 +59,9 @@ class FinalWeights:
         allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
         name_filter: Callable[[str], bool],
         steps: int,
-    ) -> tuple[list[str], list[str]] | None:
+        replica_rank: int,
+        replicas: int,
+    ) -> Differences | None:
         """Return the names that diverged and those that differ by rounding. None if the collective fails."""
         parameters = enumerate(parameters_of(*self._optimizers))
         named = {self._names.get(id(each), f"parameter {i}"): each for i, each in parameters}
@@ -64,14 +73,19 @@ class FinalWeights:
             basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
             own = torch.stack([_sketch(each, basis) for each in named.values()])
             sketches = torch.stack([own, -own])
-        if (extremes := allreduce_max(sketches)) is None:
+        if (extremes := allreduce_max(sketches.clone())) is None:
             return None
         spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
         errors, rounding = list[str](), list[str]()
         for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
             if spread > 0:
                 (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
-        return errors, rounding
+        if not errors or replicas < 3:
+            return Differences(errors, rounding)
+        table = sketches.new_full((replicas, len(named), 3), -math.inf)
+        table[replica_rank] = sketches[0]
+        gathered, tolerances = allreduce_max(table), [tolerance(each.dtype, steps) for each in named.values()]
+        return Differences(errors, rounding, () if gathered is None else outvoted_rows(gathered, tolerances))
 
     def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
         """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
@@ -109,6 +123,16 @@ class FinalWeights:
             changes in (0, self._usual_change[0])
             and distance <= LOAD_THRESHOLD_FACTOR * self._usual_change[1] < math.inf
         )
+
+
+def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int, ...]:
+    """``table`` has a row of sketches per replica, which is infinite if the replica is not compared."""
+    is_compared = table.isfinite().flatten(1).all(1)
+    median = table[is_compared].median(0).values
+    # Rows within half the tolerance of the median are within the tolerance of each other.
+    limits = table.new_tensor(tolerances) * median[:, 2] / 2
+    differs = is_compared & ((table - median).abs().amax(2) > limits).any(1)
+    return tuple(differs.nonzero().flatten().tolist()) if 2 * differs.sum() < is_compared.sum() else ()
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:

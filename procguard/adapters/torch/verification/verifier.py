@@ -21,10 +21,10 @@ from procguard.wire.divergence import has_diverged
 _log = logging.getLogger(__name__)
 
 
-def _likely_cause(current: Round) -> str:
-    if not (current.plan and current.quorum and current.plan.outvoted):
+def _likely_cause(current: Round, outvoted: Sequence[int]) -> str:
+    if not (current.quorum and outvoted):
         return "The loop's updates depend on"
-    names = join_names([current.quorum.participants[rank].replica_id for rank in current.plan.outvoted])
+    names = join_names([current.quorum.participants[rank].replica_id for rank in outvoted])
     return f"Replica {names} had diverged from the majority. Its hardware is faulty, or the updates depend on"
 
 
@@ -60,7 +60,10 @@ class Verifier:
         self._final_weights.close()
 
     def verify_final_weights(
-        self, current: Round | None, allreduce_max: Callable[[torch.Tensor], torch.Tensor | None]
+        self,
+        current: Round | None,
+        allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
+        on_outvoted: Callable[[], None],
     ) -> None:
         """``current`` is the last round, or None if there is nothing to compare."""
         step = self._state.progress.step
@@ -69,22 +72,31 @@ class Verifier:
         if current is None or step == self._verified_at:
             return
         self._verified_at = step
-        if current.plan is not None and current.plan.replica_world_size == 1:
+        if (plan := current.plan) is None or plan.replica_world_size == 1:
             return
         found = self._final_weights.compare(
-            allreduce_max, lambda name: self._covers(f".model.parameters.{name}."), step
+            allreduce_max,
+            lambda name: self._covers(f".model.parameters.{name}."),
+            step,
+            plan.replica_rank,
+            plan.replica_world_size,
         )
         if found is None:
             _log.info("The final weights were not compared, because a replica did not reach the end")
-        elif found[0]:
+        elif found.errors:
+            if plan.replica_rank in found.outvoted:
+                on_outvoted()
+            cause = _likely_cause(current, found.outvoted or plan.outvoted)
             raise ReplicasDiverged(
-                f"the replicas end with different weights after step {step}: {format_keys(found[0])}. "
-                f"{_likely_cause(current)} a counter or metric of each replica's own. Count with "
+                f"the replicas end with different weights after step {step}: {format_keys(found.errors)}. "
+                f"{cause} a counter or metric of each replica's own. Count with "
                 "loader.epochs(n) or manager.steps(n), and register other state with "
                 "manager.register_state_dict_fn(). List parameters that are meant to differ in may_differ"
             )
-        elif found[1]:
-            _log.warning("The replicas' final weights differ by rounding errors: %s", format_keys(found[1]))
+        elif found.rounding:
+            _log.warning(
+                "The replicas' final weights differ by rounding errors: %s", format_keys(found.rounding)
+            )
 
     def before_load(self, current: Round) -> None:
         """Raise if a member has diverged permanently, and review a heal that follows a mismatch."""

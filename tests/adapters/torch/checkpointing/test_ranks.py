@@ -190,6 +190,23 @@ def test_the_error_about_different_final_weights_names_the_replica_that_had_dive
     assert "Replica 1 had diverged from the majority" in runs.logs()
 
 
+@pytest.mark.parametrize("words", [[], ["--fsdp", "--corrupt-ranks=1"]], ids=["all ranks", "one shard"])
+def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume_them(
+    runs, make_keeper, words
+):
+    keepers = [[make_keeper()] * 2 for _ in range(3)]
+    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        job, replicas = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
+        for replica, fault in enumerate([["--corrupt-at=11"], [], []]):
+            options = {"keepers": keepers[replica], "environ": job | {"REPLICA_GROUP_ID": replica}}
+            replicas.append(runs.start(*words, *fault, snapshot_every=1, **options))
+        assert all(runs.wait([ranks[1] for ranks in replicas]))
+        runs.kill()
+    assert "Replica 0 had diverged from the majority" in runs.logs()
+    runs.run(*words, keepers=keepers[0])
+    runs.assert_trained(12)
+
+
 def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}

@@ -94,7 +94,7 @@ def with_prepare(options, model, data, arguments):
         if optimizer.step():
             seen["steps"] += 1
             seen["recent"].append({seen["steps"]})
-            if manager.current_step() == options.corrupt_at:
+            if manager.current_step() == options.corrupt_at and dist.get_rank() in options.corrupt_ranks:
                 next(iter(optimizer.state.values()))["exp_avg"].add_(1)
             note(options, event="step", step=manager.current_step())
             inject(options, manager.current_step())
@@ -208,6 +208,7 @@ def main(words):
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--corrupt-at", type=int)
+    parser.add_argument("--corrupt-ranks", type=int, nargs="*", default=[0, 1])
     parser.add_argument("--faults", nargs="*", default=[])
     parser.add_argument("--options", type=json.loads, default={})
     options = parser.parse_args(words)
