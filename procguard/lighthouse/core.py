@@ -247,6 +247,9 @@ class Core:
 
     def _feed_request(self, peer: bytes, request: FeedRequest, now: float) -> None:
         job, empty = self.members.jobs.get(request.job_id), FeedAnswer(uptime_s=request.uptime_s)
+        if job is None and request.notes and (launch := self.members.launches.latest.get(request.job_id)):
+            launch.early_feed = launch.take_feed(now)
+            launch.early_feed.add_notes(request, now)
         self._outbox.send(peer, job.feed(now).answer(request, self.epoch, now) if job else empty)
 
     # --- time

@@ -431,7 +431,8 @@ class Job:
     def feed(self, now: float) -> Feed:
         """Return the feed of the latest launch."""
         if self._feed is None or self._feed_launch is not self.launch:
-            self._feed, self._feed_launch = Feed(now), self.launch
+            self._feed = self.launch.take_feed(now) if self.launch else Feed(now)
+            self._feed_launch = self.launch
         return self._feed
 
     def _record_commit(self, step: int, now: float) -> None:

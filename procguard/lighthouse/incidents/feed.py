@@ -58,14 +58,17 @@ class Feed:
         else:
             self._commit, self._active_at = (now, event), now
 
-    def answer(self, request: FeedRequest, epoch: int, now: float) -> FeedAnswer:
-        name = f"{epoch}-{self._began_at:.3f}"
-        if request.feed != name and now - self._active_at > request.uptime_s:
-            return FeedAnswer(uptime_s=request.uptime_s)
+    def add_notes(self, request: FeedRequest, now: float) -> None:
         for key, note in request.notes:
             if key not in self._noted and note.kind in NOTE_KINDS:
                 self._noted.append(key)
                 self.add(note._replace(hosts=note.hosts[:1]), now)
+
+    def answer(self, request: FeedRequest, epoch: int, now: float) -> FeedAnswer:
+        name = f"{epoch}-{self._began_at:.3f}"
+        if request.feed != name and now - self._active_at > request.uptime_s:
+            return FeedAnswer(uptime_s=request.uptime_s)
+        self.add_notes(request, now)
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S
         if request.can_write and (request.is_writer or is_free):
             self._writer, self._writer_at = request.token, now

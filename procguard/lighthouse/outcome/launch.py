@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
+from procguard.lighthouse.incidents.feed import Feed
 from procguard.lighthouse.outcome.record import JobRecord
 from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import OutcomeView
@@ -74,6 +75,7 @@ class Launch(Generic[M]):
         previous_phase: the record of the previous training phase. A script may train in several phases, such
             as pretraining and fine-tuning, and each phase is a separate launch.
         waiting_since: when the lighthouse began to wait for absent replicas, or ``inf`` if it is not waiting.
+        early_feed: the launchers' notes from before any replica joined. Their senders may exit before then.
     """
 
     def __init__(self, previous: Launch[M] | None = None) -> None:
@@ -85,6 +87,7 @@ class Launch(Generic[M]):
         self.nodes: dict[int, Node] = {}
         self.notified_groups: set[tuple[int, str]] = set()
         self.has_trained = False
+        self.early_feed: Feed | None = None
         self.previous_phase: JobRecord | None = None
         self.inherited_step = self.previous_step = 0
         self.waiting_since = self.ended_at = inf
@@ -112,6 +115,10 @@ class Launch(Generic[M]):
     def is_holder(self, member: M) -> bool:
         """Return whether this replica was in the last quorum and may still hold the training state."""
         return self.holders.get(member.replica_id) is member and not member.has_exited
+
+    def take_feed(self, now: float) -> Feed:
+        feed, self.early_feed = self.early_feed or Feed(now), None
+        return feed
 
     def is_obsolete(self, group: str) -> bool:
         return any(group in node.obsolete for node in self.nodes.values())

@@ -35,6 +35,8 @@ class Launchers:
         if launch is None:
             self._outbox.send(peer, LaunchStatus(self._ids.epoch, report.serial, None))
             return
+        if launch.early_feed and not launch.is_running(now):  # the notes are from an earlier command
+            launch.early_feed = None
         record = launch.current_record()
         record.replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:

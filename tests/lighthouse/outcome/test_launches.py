@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.wire.feed_messages import EventKind, FeedRequest
+from procguard.wire.feed_messages import EventKind, FeedEvent, FeedRequest
 from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin, StopScope
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus
 from procguard.wire.snapshot_messages import MemberState
@@ -346,3 +346,21 @@ def test_a_late_replica_that_its_launcher_was_asked_to_stop_has_not_failed(has_f
     answer = scenario.send(b"launcher", FeedRequest(JOB, "token", "", 0, scenario.now, False, False, ()))[-1]
     kinds = [event.kind for _, event in answer.message.events if event.replica == "c"]
     assert kinds == [EventKind.FINISH if has_finished else EventKind.FAILURE]
+
+
+@pytest.mark.parametrize(("exit_code", "expected"), [(None, ["ImportError"]), (1, [])], ids=["same", "rerun"])
+def test_a_failed_start_before_any_replica_has_joined_belongs_to_its_launch(exit_code, expected):
+    def report(name, node, code):
+        groups = (GroupReport(name, False, None, None, code),)
+        scenario.send(name.encode(), LaunchReport(JOB, "first", 1, 2, node, False, groups, 0, None))
+
+    scenario, request = LaunchScenario(), FeedRequest(JOB, "token", "", 0, 100.0, False, False, ())
+    report("a", 0, exit_code)
+    report("b", 1, 1)
+    note = FeedEvent(EventKind.FAILED_START, 0, "b", ("far",), "ImportError")
+    for _ in range(2):
+        scenario.send(b"b", request._replace(notes=(("key", note),)))
+    report("a", 0, None)
+    scenario.start("a")
+    events = scenario.send(b"a", request)[-1].message.events
+    assert [event.text for _, event in events if event.replica == "b"] == expected
