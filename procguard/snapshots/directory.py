@@ -195,6 +195,14 @@ class CheckpointDirectory:
         """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""
         self._layout.set_aside(step, "damaged")
 
+    def mark_diverged(self, step: int, replica: str) -> None:
+        """Rename a checkpoint if ``replica`` wrote it, so that a healthy replica can save that step."""
+        if self.read(step)[0][0].replica == replica:
+            self._layout.set_aside(step, "diverged")
+            _log.warning(
+                "Renamed %s to *.diverged-*, because replica %s wrote it", self.dir_of(step), replica
+            )
+
     def stage(self, part: Part, read: ReadChunk) -> None:
         """Durably write one part to the staging directory.
 

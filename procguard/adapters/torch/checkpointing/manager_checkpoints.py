@@ -130,6 +130,7 @@ class ManagerCheckpoints:
         """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
         self._is_withholding, self._can_save_live_state = True, False
         self.snapshots.discard()
+        self.snapshots.retract_checkpoint()
 
     def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
         """Write the final checkpoint, once."""

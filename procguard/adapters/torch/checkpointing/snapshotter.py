@@ -144,6 +144,7 @@ class Snapshotter:
         self._newest: _SnapshotHandle | None = None
         self._resumed_slot: Slot | None = None
         self._write: Write | None = None
+        self._last_written_step: int | None = None
         self._is_writing_live_tensors = False
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
@@ -408,6 +409,22 @@ class Snapshotter:
         for buffer in self._buffers:
             buffer.slot.clear()
 
+    def retract_checkpoint(self) -> None:
+        """Set aside this rank's last checkpoint, which would take precedence over the peers' snapshots."""
+        if self._last_written_step is None or not self.outlives_process:
+            return
+        if self._write is not None:
+            self._write.wait(STALL_S)
+        retraction = Write(self.directory, self._last_written_step, self._options.keep_checkpoints)
+
+        def retract(write: Write) -> None:
+            write.await_others(OTHER_WRITER_TIMEOUT_S)
+            with suppress(Damaged):  # another rank was first
+                self.directory.mark_diverged(write.step, self._replica)
+
+        retraction.start(retract)
+        retraction.wait(STALL_S)
+
     def withhold(self, *, wants_stop: bool) -> None:
         """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
         self.discard()
@@ -550,7 +567,7 @@ class Snapshotter:
     ) -> Write:
         """Start writing a snapshot to disk, or the live tensors if ``taken`` is None."""
         write = self._write = Write(self.directory, step, self._options.keep_checkpoints)
-        self._is_writing_live_tensors = taken is None
+        self._is_writing_live_tensors, self._last_written_step = taken is None, step
         if taken is None:
             part, read = self._read_live(step)
             write.start(lambda write: work(write, part, read))

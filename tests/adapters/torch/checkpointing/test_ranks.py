@@ -197,12 +197,13 @@ def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume
     keepers = [[make_keeper()] * 2 for _ in range(3)]
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job, replicas = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
-        for replica, fault in enumerate([["--corrupt-at=11"], [], []]):
+        for replica, fault in enumerate([["--corrupt-at=10", "--pause=0.2"], [], []]):
             options = {"keepers": keepers[replica], "environ": job | {"REPLICA_GROUP_ID": replica}}
-            replicas.append(runs.start(*words, *fault, snapshot_every=1, **options))
+            replicas.append(runs.start(*words, *fault, snapshot_every=1, checkpoint_every=11, **options))
         assert all(runs.wait([ranks[1] for ranks in replicas]))
         runs.kill()
     assert "Replica 0 had diverged from the majority" in runs.logs()
+    assert not runs.checkpoints.steps()
     runs.run(*words, keepers=keepers[0])
     runs.assert_trained(12)
 
