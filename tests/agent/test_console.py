@@ -312,6 +312,11 @@ def test_a_misspelled_option_of_prepare_is_not_restarted(start, tmp_path, level)
     assert (launcher.returncode, len(list(tmp_path.glob("started-*")))) == (2, 1)
 
 
+def test_an_invalid_option_names_the_scripts_line_instead_of_generated_code(start):
+    script = "from procguard.snapshots.options import *\nCheckpointOptions('out', keep_checkpoints=-3)"
+    start(script).expect(2, "Running <*>", "UsageError at train.py:2: keep_checkpoints<*>", "Failed <*>")
+
+
 def test_a_clean_run_of_workers_prints_two_lines(start):
     start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
 

@@ -174,6 +174,13 @@ def test_an_error_that_another_node_raised_a_moment_earlier_appears_once():
     assert texts(lines) == [f"Diverged: {MESSAGE}"]
 
 
+def test_an_error_that_only_follows_from_a_printed_one_is_not_printed():
+    errors = Errors()
+    assert errors.add(Raised("Diverged", MESSAGE))
+    assert not errors.add(Raised("CheckpointError", f"could not write: a rank has failed ({RAISED.cause})"))
+    assert errors.add(Raised("CheckpointError", "could not write: the disk is full"))
+
+
 def test_an_abridged_message_that_was_not_printed_is_kept():
     errors = Errors()
     errors.add(Raised("Diverged", "the weights differ: check the hardware"))

@@ -64,7 +64,9 @@ def _hand_over(error: BaseException, path: str, log: str) -> None:
     package = os.path.dirname(sys.modules["procguard.errors"].__file__ or "") + os.sep
     place = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
-        if not (is_installed(name := frame.f_code.co_filename) or name.startswith(package)):
+        name = frame.f_code.co_filename
+        is_generated = name == "<string>" and bool(place)  # such as a dataclass's __init__
+        if not (is_generated or is_installed(name) or name.startswith(package)):
             place = f"{os.path.basename(name)}:{line}"
     with open(f"{path}.partial", "w", encoding="utf-8") as file:
         json.dump([type(error).__name__, str(error), place, log], file)

@@ -71,7 +71,7 @@ class Errors:
         self._messages.append(first)
         # Ranks put their own numbers into the same message.
         key = error.kind, error.place, re.sub(r"\d+", "", error.message)
-        if key in self._printed:
+        if key in self._printed or self.shorten(first) != first:  # a consequence quotes its cause
             return []
         self._printed.add(key)
         where = f" at {error.place}" if error.place else ""
