@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.verification.final_weights import outvoted_rows
 from procguard.adapters.torch.verification.verifier import Verifier
 from procguard.client.step.heal_check import HealCheck
@@ -45,9 +46,16 @@ def test_the_source_is_named_if_it_overrules_a_majority(caplog, healed, is_sourc
         ([-inf, 1, 1, 2], (3,)),
         ([-inf, 1, 2], ()),
         ([1, 2, 3], ()),
+        ([1 - 4e-5, 1, 1 + 8e-5], ()),
         ([1, 1, 2, 2], ()),
     ],
 )
 def test_only_a_strict_majority_of_the_compared_replicas_outvotes_final_weights(values, expected):
     table = torch.tensor([[[7.0] * 3, [value] * 3] for value in values], dtype=torch.float64)
     assert outvoted_rows(table, [1e-4, 1e-4]) == expected
+
+
+def test_a_diverged_checkpoint_that_cannot_be_renamed_is_reported(caplog):
+    directory = Mock(dir_of="step-{}".format, mark_diverged=Mock(side_effect=OSError("read-only")))
+    Snapshotter.retract_checkpoint(Mock(directory=directory, _last_written_step=11))
+    assert "Could not rename step-11, which may hold diverged weights: read-only" in caplog.text

@@ -424,6 +424,12 @@ class Snapshotter:
 
         retraction.start(retract)
         retraction.wait(STALL_S)
+        if retraction.error is not None:
+            _log.error(
+                "Could not rename %s, which may hold diverged weights: %s. Move it before you resume",
+                self.directory.dir_of(retraction.step),
+                retraction.error,
+            )
 
     def withhold(self, *, wants_stop: bool) -> None:
         """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""

@@ -29,6 +29,12 @@ The first steps measure the loop's usual change to the weights outside ``optimiz
 A much larger change after the last step counts as a load.
 """
 NONFINITE_SENTINEL = 1e30
+AGREEMENT_FRACTION = 0.02
+"""A majority must agree within this fraction of the tolerance.
+
+Ranks vote independently. If all replicas drift, a loose majority could outvote a different replica on each
+rank, and no complete snapshot would remain.
+"""
 
 
 class Differences(NamedTuple):
@@ -129,10 +135,11 @@ def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int
     """``table`` has a row of sketches per replica, which is infinite if the replica is not compared."""
     is_compared = table.isfinite().flatten(1).all(1)
     median = table[is_compared].median(0).values
+    distances, limits = (table - median).abs().amax(2), table.new_tensor(tolerances) * median[:, 2]
+    agrees = (distances <= AGREEMENT_FRACTION * limits).all(1)
     # Rows within half the tolerance of the median are within the tolerance of each other.
-    limits = table.new_tensor(tolerances) * median[:, 2] / 2
-    differs = is_compared & ((table - median).abs().amax(2) > limits).any(1)
-    return tuple(differs.nonzero().flatten().tolist()) if 2 * differs.sum() < is_compared.sum() else ()
+    differs = is_compared & (distances > limits / 2).any(1)
+    return tuple(differs.nonzero().flatten().tolist()) if 2 * agrees.sum() > is_compared.sum() else ()
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
