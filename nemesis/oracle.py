@@ -29,6 +29,8 @@ class Run:
     journal: Sequence[Event]
     console: bytes
     reference: Callable[[int], Sequence[float]]
+    corrupted_reference: Callable[[int], Sequence[float]] | None = None
+    """A reference that repeats the falsified gradients, if any were committed."""
 
     def events(self, *kinds: Kind) -> list[Event]:
         """Return the events of these kinds, oldest first."""
@@ -51,8 +53,14 @@ def violations(run: Run) -> list[str]:
 
 def check_weights(run: Run) -> Iterator[str]:
     """Every rank's weights equal the reference after every commit, and at the end."""
+    events = run.events("commit", "final")
+    # After a rollback, the corrupted step can have the number of an earlier, correct one.
+    corrupted_at = min((event.began for event in events if event.corrupted), default=math.inf)
+    before, after = run.reference, run.corrupted_reference or run.reference
     wrong = [
-        event for event in run.events("commit", "final") if not _matches(event, run.reference(event.step))
+        event
+        for event in events
+        if not _matches(event, (before if event.time < corrupted_at else after)(event.step))
     ]
     if wrong:
         first = wrong[0]

@@ -79,8 +79,9 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
     """Check a finished run. ``exit_code`` is that of the injector process that ran the seed."""
     plan, record = directory.read_plan(), read(directory.record, Record) or Record()
     commits = [event for event in directory.events() if event.kind == "commit"]
-    reference = _reference(frozenset((each.step, sample) for each in commits for sample in each.corrupted))
-    run = oracle.Run(plan, record, directory.events(), directory.console.read_bytes(), reference.weights)
+    corrupted = frozenset((each.step, sample) for each in commits for sample in each.corrupted)
+    references = _reference(frozenset()).weights, _reference(corrupted).weights
+    run = oracle.Run(plan, record, directory.events(), directory.console.read_bytes(), *references)
     violations = oracle.violations(run) if record.episodes else []
     if exit_code:
         violations.append(f"the injector itself exited with {exit_code}; see {directory.log.name}")

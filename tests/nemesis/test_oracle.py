@@ -55,9 +55,10 @@ class History:
         self.record.last_step = step
         self.log("final", 0, 1, step=step)
 
-    def violations(self):
+    def violations(self, corrupted_reference=None):
         plan = Plan(1, Layout(2, 1, nodes=2), ())
-        return oracle.violations(oracle.Run(plan, self.record, self.journal, self.console, reference))
+        run = oracle.Run(plan, self.record, self.journal, self.console, reference, corrupted_reference)
+        return oracle.violations(run)
 
 
 @pytest.fixture
@@ -85,6 +86,26 @@ def test_a_wrong_or_missing_weight_in_one_commit_is_a_violation(history, weights
 def test_a_weight_shard_that_matches_its_slice_of_the_reference_weights_is_not_a_violation(history):
     history.journal[-1].weights = [(1, reference(20)[1:])]
     assert history.violations() == []
+
+
+def test_falsified_gradients_do_not_apply_to_the_same_step_before_a_rollback(history):
+    def corrupted(step):
+        return [value + (step >= 7) for value in reference(step)]
+
+    history.fault(killed=[0, 1])
+    history.console += b"20 steps were lost\n"
+    history.train(1, 7)
+    early, _, peer, victim = (event for event in history.journal if event.step == 7)
+    victim.corrupted = [0]
+    [violation] = history.violations(corrupted)
+    assert "step 7 (2 mismatches" in violation
+
+    peer.weights = victim.weights = [(0, corrupted(7))]
+    assert history.violations(corrupted) == []
+
+    early.weights = victim.weights
+    [violation] = history.violations(corrupted)
+    assert "step 7 (1 mismatches" in violation
 
 
 @pytest.mark.parametrize("resumed_step", [0, 18, 19])
