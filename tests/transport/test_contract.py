@@ -36,6 +36,7 @@ from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberT
 from procguard.transport.zmq.key_files import make_directory, read_member, read_server
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, ServerKeys, SingleKeyAllowList
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
+from tests.lighthouse.running import free_ports
 from tests.transport.memory import MemoryNetwork
 
 DEADLINE_S = 30.0
@@ -83,10 +84,7 @@ class ZmqWire:
 
     def _bind(self) -> ZmqLighthouseTransport:
         """Bind below the ephemeral port range, so that no connection takes the ports before a restart."""
-        for port in range(20_000 + os.getpid() % 5000, 32_000, 2):
-            with suppress(UsageError):
-                return ZmqLighthouseTransport("127.0.0.1", port, self.server_keys)
-        raise AssertionError("no two consecutive ports are free")
+        return ZmqLighthouseTransport("127.0.0.1", free_ports(), self.server_keys)
 
     def _rebind(self) -> ZmqLighthouseTransport:
         return poll(self._try, bool) or pytest.fail("the port is still taken")

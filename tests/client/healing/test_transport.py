@@ -32,7 +32,7 @@ from procguard.client.healing.server import STEP_HEADER, WAIT_HEADER
 from procguard.client.healing.stream import SEND_CHUNK_BYTES, encode
 from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
-from tests.lighthouse.running import closed_port
+from tests.lighthouse.running import closed_port, free_ports
 
 LONG = timedelta(seconds=60)  # expires only if something is broken
 SHORT = timedelta(seconds=0.3)  # for tests of timeouts
@@ -702,7 +702,7 @@ def test_a_fetch_succeeds_in_the_round_after_an_abort(
 def test_shutdown_frees_the_port_and_rejects_further_calls(
     make_transport: Callable[..., HTTPTransport],
 ) -> None:
-    source = make_transport()
+    source = make_transport(port=free_ports())
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     for waiting in (True, False, True):

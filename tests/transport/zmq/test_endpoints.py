@@ -8,7 +8,6 @@ subscriptions and failed handshakes to its caller as events.
 from __future__ import annotations
 
 import errno
-import os
 import random
 import signal
 import socket
@@ -31,6 +30,7 @@ from procguard.transport.zmq.handshakes import HandshakeTracker
 from procguard.transport.zmq.notice_sockets import SOCKETS_COUNT
 from procguard.transport.zmq.sockets import SUBSCRIPTION_BYTES_MAX, WAIT_S_MAX, milliseconds
 from procguard.wire.messages import FRAME_BYTES_MAX
+from tests.lighthouse.running import free_ports
 
 DEADLINE_S = 30.0
 
@@ -115,12 +115,7 @@ def run(script: str) -> str:
 
 @pytest.fixture
 def free_port() -> int:
-    """Return the first of two consecutive free ports below the ephemeral port range."""
-    for port in range(20_000 + os.getpid() % 5000, 32_000, 2):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            socket.create_server(("127.0.0.1", port + 1)).close()
-            return port
-    raise AssertionError("no two consecutive ports are free")
+    return free_ports()
 
 
 def test_the_notice_port_is_the_main_port_plus_one(free_port):
