@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -22,6 +23,7 @@ import psutil
 
 from procguard.demo.faults import display_name
 from procguard.demo.journal import Entry, parse
+from procguard.errors import UsageError
 from procguard.system.helper_process import HelperProcess, describe_exit
 
 STEP_TIME_MS = 20
@@ -32,6 +34,8 @@ RUN_TAG_ENV_VAR = "PROCGUARD_DEMO_RUN"
 """The environment variable that tags the processes of a demo run. Its value is the run's directory."""
 KILL_TIMEOUT_S = 5.0
 LOG_LINES_SHOWN = 5
+PORTS = range(32_000, 32_768, 2)
+"""Below the ephemeral ports, which an outgoing connection can take while the lighthouse is down."""
 CLEARED_PREFIXES = (
     "PROCGUARD_",
     "TORCHFT_",
@@ -249,12 +253,14 @@ def tagged_processes(tag: str) -> list[psutil.Process]:
 
 def free_port() -> int:
     """Return a port N such that N and N + 1 are free. A lighthouse sends notifications on port N + 1."""
-    while True:
+    for port in random.sample(PORTS, len(PORTS)):
         with socket.socket() as one, socket.socket() as other, suppress(OSError):
-            one.bind(("127.0.0.1", 0))
-            port = int(one.getsockname()[1])
+            one.bind(("127.0.0.1", port))
             other.bind(("127.0.0.1", port + 1))
             return port
+    raise UsageError(
+        f"the demo needs two consecutive ports from {PORTS.start} to {PORTS.stop}; free two of them"
+    )
 
 
 def _environment(directory: Path) -> dict[str, str]:
