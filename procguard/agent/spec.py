@@ -179,12 +179,14 @@ class Diagnosis:
         details: The culprit's traceback, or the stacks of all ranks.
         is_failure: True if the culprit raised an exception or exited. False for a hang or for mismatched
             collectives.
+        hosts: The culprits' hosts. Empty unless every rank has reported, because a lost node cannot.
     """
 
     summary: str = ""
     culprits: tuple[int, ...] = ()
     details: str = ""
     is_failure: bool = False
+    hosts: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass

@@ -59,6 +59,8 @@ class FeedEvent(NamedTuple):
     """The size of the full job."""
     delay_s: Seconds = 0.0
     """How long the launcher had a note before it sent it."""
+    culprits: tuple[Text, ...] = ()
+    """The hosts that a ``NOTE`` blames, if it has evidence from all ranks."""
 
 
 @optional_fields()

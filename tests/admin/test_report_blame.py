@@ -52,6 +52,14 @@ def test_the_preemption_of_one_node_is_a_departure_of_that_node(events):
     assert account(*events) == (0, {}, [("departure", ("faulty",), "left (faulty received SIGTERM)")])
 
 
+@pytest.mark.parametrize("cause", [TERMINATED.text, "exited with code 1 (rank 1)"])
+def test_the_diagnosed_host_is_blamed_even_if_a_rank_on_another_host_exited_first(cause):
+    note = event(EventKind.NOTE, "healthy", "rank 0 raised OSError")._replace(culprits=("faulty",))
+    origin = event(EventKind.FAILURE_ORIGIN, "healthy", "rank 2 lost its peer")
+    for events in permutations([TERMINATED._replace(text=cause), origin, note]):
+        assert account(*events) == one_failure(note.text)
+
+
 def test_an_exit_that_no_launcher_explains_is_a_failure_of_its_own_host():
     assert account(TERMINATED) == one_failure(TERMINATED.text, "healthy")
 

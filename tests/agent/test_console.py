@@ -317,6 +317,19 @@ def test_an_invalid_option_names_the_scripts_line_instead_of_generated_code(star
     start(script).expect(2, "Running <*>", "UsageError at train.py:2: keep_checkpoints<*>", "Failed <*>")
 
 
+def test_a_deliberate_error_does_not_hide_the_crash_of_another_rank(start):
+    job = start(WORKER, "--nproc-per-node=2").wait_until_ready(2)
+    job.write("next", KILL)
+    job.write(
+        "fault-0",
+        "import atexit, procguard.errors\n"
+        "atexit.register(lambda: (os.rename('next', 'fault-1'), time.sleep(1000)))\n"
+        "raise procguard.errors.UsageError('bad')",
+    )
+    crash = "In addition, rank 1 (<host>) was killed by SIGKILL."
+    job.expect(1, FIRST_OF_WORKERS, "UsageError at <*>", crash, "Failed <*>")
+
+
 def test_a_clean_run_of_workers_prints_two_lines(start):
     start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
 

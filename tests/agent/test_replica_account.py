@@ -13,6 +13,7 @@ from procguard.agent.narration import supervised
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.witness import Witness
 from procguard.agent.replicas.link import SupervisorLink
+from procguard.agent.spec import Diagnosis
 
 
 @pytest.fixture
@@ -38,6 +39,17 @@ def test_a_canceled_round_is_attributed_to_the_node_that_ended_it(recorder, caus
     supervised.ReplicaAccount(Account(), recorder, {"1": link}).poll(is_stopping=is_stopping)
     reported = [(*call.args, call.kwargs["is_failure"]) for call in recorder.terminated.call_args_list]
     assert reported == [("1", ["far"], *each) for each in expected]
+
+
+@pytest.mark.parametrize("replica", ["", "1"])
+def test_the_diagnosed_hosts_reach_the_report(recorder, replica):
+    facts = []
+    agent = Account(relay=lambda fact: replica and not facts.append(fact))
+    agent.recorder = recorder
+    Witness(agent, Mock(), Mock(), Mock()).diagnosed(Diagnosis("rank 2 raised", hosts=("far",)))
+    link = Mock(SupervisorLink, take_facts=lambda: facts)
+    supervised.ReplicaAccount(Account(), recorder, {"1": link}).poll(is_stopping=False)
+    recorder.explain.assert_called_once_with(replica, "rank 2 raised", culprits=("far",))
 
 
 def test_a_terminated_rank_is_named_only_if_no_launcher_explains_its_exit_in_time(recorder, monkeypatch):

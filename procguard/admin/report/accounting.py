@@ -369,7 +369,8 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     name, noted_at = event.replica, at - event.delay_s
-    note = Note(event.text, event.detail, max(record.began_at, noted_at - event.seconds), event.hosts)
+    began_at = max(record.began_at, noted_at - event.seconds)
+    note = Note(event.text, event.detail, began_at, event.hosts, event.culprits)
     if (incident := _incident_at(record, name, noted_at)) is not None:
         _explain(record, incident, note)
     elif name in record.members:
@@ -401,11 +402,11 @@ def _origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> None:
 def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
     if not awaits_origin(incident):
         return
-    record.failures -= 1
-    record.host_failures = dict(Counter(record.host_failures) - Counter(incident.hosts))
+    _retract_failure(record, incident.hosts)
     attributed = replace(incident, kind=origin.kind, hosts=origin.hosts, cause=origin.cause, has_origin=True)
     if origin.kind == "failure":
-        _count_failure(record, origin.hosts)
+        attributed = replace(attributed, hosts=incident.hosts) if incident.has_culprits else attributed
+        _count_failure(record, attributed.hosts)
     else:
         attributed = replace(attributed, root_cause="", line="")
     _update(record, lambda each: each is incident, lambda _: attributed)
@@ -438,6 +439,10 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
             parts, earlier_s = record.lost_s, min(earlier_s, incident.lost_s)
         _add(parts, "detection", min(earlier_s, parts.get("restart", 0.0)))
         _deduct(parts, ["restart"], earlier_s)
+    if note.culprits and explained.kind == "failure":  # the first rank to exit may only have lost its peer
+        _retract_failure(record, incident.hosts)
+        _count_failure(record, note.culprits)
+        explained = replace(explained, hosts=note.culprits, has_culprits=True)
     _update(record, lambda each: each is incident, lambda _: explained)
 
 
@@ -470,6 +475,11 @@ def _count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
         _add(record.host_failures, host, 1)
     if len(record.host_failures) > HOSTS_MAX:
         record.host_failures = dict(Counter(record.host_failures).most_common(HOSTS_MAX // 2))
+
+
+def _retract_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
+    record.failures -= 1
+    record.host_failures = dict(Counter(record.host_failures) - Counter(hosts))
 
 
 def _is_down(incident: Incident, replica: str) -> bool:

@@ -54,6 +54,8 @@ class Incident(Struct, frozen=True):
     """Whether this stall ended in its replica's dropping out, an incident that includes it."""
     has_origin: bool = False
     """Whether the kind, hosts and cause come from an ``Origin``."""
+    has_culprits: bool = False
+    """Whether the hosts come from a ``Note``, which takes precedence over an ``Origin``."""
 
 
 class Origin(Struct, frozen=True):
@@ -72,6 +74,8 @@ class Note(Struct, frozen=True):
     began_at: Time
     hosts: tuple[str, ...] = ()
     """The launcher's host."""
+    culprits: tuple[str, ...] = ()
+    """The hosts at fault, if known."""
 
 
 class Span(Struct, frozen=True):

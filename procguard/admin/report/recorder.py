@@ -33,6 +33,7 @@ from procguard.transport.base import MemberTransport
 from procguard.wire.codec import try_decode
 from procguard.wire.feed_messages import NOTES_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.legacy import LIGHTHOUSE_PROBE
+from procguard.wire.messages import clipped
 
 _log = logging.getLogger(__name__)
 
@@ -92,10 +93,17 @@ class Recorder:
         """Take the events from a lighthouse."""
         self._follower = self._follower or _start(lambda: self._follow(connect, job_id))
 
-    def explain(self, replica: str, root_cause: str, line: str = "", undetected_s: float = 0.0) -> None:
+    def explain(
+        self,
+        replica: str,
+        root_cause: str,
+        line: str = "",
+        undetected_s: float = 0.0,
+        culprits: Sequence[str] = (),
+    ) -> None:
         """Tell all nodes why one of this node's replicas has just failed. Without replicas, pass ``""``."""
         note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
-        self._send(note._replace(seconds=max(0.0, undetected_s)))
+        self._send(note._replace(seconds=max(0.0, undetected_s), culprits=tuple(map(clipped, culprits))))
 
     def failed_to_start(self, replica: str, cause: str, attempt_s: float) -> None:
         """Report an attempt that failed before its first step, which the lighthouse may not have seen."""

@@ -48,6 +48,12 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
     """Find the root cause. A rank can be blamed for being late only if the job has stalled."""
     ordered = sorted(ranks, key=lambda state: state.rank)
     states = _infer_communication_errors({state.rank: state for state in ordered}, world_size)
+    found = _find_cause(states, world_size, is_stalled)
+    hosts = {states[rank].host for rank in found.culprits} if len(states) == world_size else ()
+    return replace(found, hosts=tuple(sorted(hosts)))
+
+
+def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _blame_first_failure(certain)

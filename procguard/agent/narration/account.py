@@ -129,4 +129,4 @@ def _record(recorder: Recorder, fact: Fact | None) -> None:
         case Interrupted() if fact.is_failure:
             recorder.failed(fact.hosts, fact.text, undetected_s=fact.undetected_s)
         case Diagnosed() if fact.text:
-            recorder.explain("", fact.text)
+            recorder.explain("", fact.text, culprits=fact.hosts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -48,6 +49,7 @@ class Diagnosed(NamedTuple):
     """The root cause of the last failed attempt. ``text`` is empty if the exit status is all there is."""
 
     text: str
+    hosts: Sequence[str] = ()
 
 
 class Raised(NamedTuple):

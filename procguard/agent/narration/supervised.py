@@ -75,7 +75,7 @@ class ReplicaAccount:
             for fact in map(_as_departure, link.take_facts()):
                 log_lines(self._narrator.on_fact(replica, fact, now))
                 if isinstance(fact, Diagnosed) and fact.text:
-                    self._recorder.explain(replica, fact.text)
+                    self._recorder.explain(replica, fact.text, culprits=fact.hosts)
                 elif isinstance(fact, Interrupted) and fact.is_hang:
                     self._recorder.explain(replica, fact.text, undetected_s=fact.undetected_s)
                 elif isinstance(fact, Interrupted) and fact.is_failure and fact.step is None:

@@ -9,7 +9,7 @@ from procguard.agent.diagnosis.investigator import REMOTE_FAILURE_MARKER
 from procguard.agent.failures import root_cause
 from procguard.agent.narration.account import Account, log_lines
 from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Started, Stepped
-from procguard.agent.narration.wording import counted, on_hosts, predicate
+from procguard.agent.narration.wording import counted, crash_lines, on_hosts, predicate
 from procguard.agent.results import RoundState
 from procguard.agent.spec import Diagnosis
 from procguard.agent.watch.step_watch import StepWatch
@@ -79,11 +79,13 @@ class Witness:
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
         self._interrupt(Interrupted(text, None, [first.hostname], awaits_diagnosis=True))
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
+        if self._account.errors.has_printed(first.message):  # which replaces the list of all failures
+            log_lines(crash_lines(failures))
 
     def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
         if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
             is_known = diagnosis.summary == self._exit_summary
-            self._account.add(Diagnosed("" if is_known else diagnosis.summary))
+            self._account.add(Diagnosed("" if is_known else diagnosis.summary, diagnosis.hosts))
 
     def end(self, *, has_error_report: bool) -> None:
         self.poll()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Sequence
+from signal import SIGABRT
 from typing import NamedTuple
 
 from procguard.agent.narration.facts import Raised
+from procguard.agent.spec import ProcessFailure
 from procguard.system.text import ELLIPSIS, format_duration, join_names, printable
 
 MESSAGES_MAX = 1_000
@@ -44,6 +46,15 @@ def event_line(step: int | None, *parts: str, details: str = "") -> Line:
     """Return one escaped line. ``details`` are indented below it, so that they cannot pass for an event."""
     text = sentences(*parts) if step is None else f"step {step}: {sentences(*parts)}"
     return Line("\n  ".join([text, *map(printable, details.splitlines())]))
+
+
+def crash_lines(failures: Sequence[ProcessFailure]) -> list[Line]:
+    """Name the ranks that died without a message. Gloo and NCCL abort a rank that has only lost a peer."""
+    return [
+        event_line(None, f"In addition, rank {each.rank} ({each.hostname}) {predicate(each.text)}")
+        for each in failures
+        if each.exitcode < 0 and not (each.exitcode == -SIGABRT or each.message or each.ended_by_agent)
+    ]
 
 
 def last_line(

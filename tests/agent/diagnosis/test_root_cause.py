@@ -69,6 +69,12 @@ def test_a_hang_report_blames_the_absent_rank_and_prints_identical_stacks_only_o
     assert "ranks 0-1, 3" in found.details
 
 
+def test_a_host_is_blamed_only_if_all_ranks_have_reported():
+    states = waiting(0), waiting(1), RankState(2, "node-b", error="OSError: disk"), waiting(3)
+    assert failed(*states).hosts == ("node-b",)
+    assert diagnose(states[2:], 4, is_stalled=False).hosts == ()
+
+
 def test_an_absent_rank_is_not_blamed_if_it_is_itself_waiting_for_a_rank_in_another_group():
     relay = replace(loading(1), groups={**loading(1).groups, **waiting(1, group="tp", members=(1, 2)).groups})
     assert stalled(waiting(0), relay, loading(2), waiting(3)).culprits == (2,)
