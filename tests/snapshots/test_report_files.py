@@ -156,3 +156,19 @@ def test_a_later_launch_knows_how_far_it_went_back(tmp_path):
         for step in steps:
             recorder.stepped(step)
         assert recorder.finish(None).repeated_steps == repeated
+
+
+@pytest.mark.parametrize(("earlier_launches", "repeated_steps"), [(0, None), (1, 0)])
+def test_a_slow_node_does_not_mistake_the_writers_record_for_an_earlier_launch(
+    tmp_path, earlier_launches, repeated_steps
+):
+    for _ in range(earlier_launches):
+        launch(tmp_path)
+    writer, slow = (
+        Recorder(lambda: str(tmp_path), lambda: True),
+        Recorder(lambda: str(tmp_path), lambda: False),
+    )
+    for recorder in writer, slow:
+        recorder.started(0, ["a", "b"])
+        recorder.stepped(1)
+        assert recorder.finish("failed").repeated_steps == repeated_steps

@@ -280,9 +280,10 @@ class Recorder:
             is_own = self._journal.merge(stored)
             has_trained = self._journal.record.first_commit_at is not None
         previous: LaunchRecord | None = stored
+        if is_own or stored.updated_at >= self._began_at:  # the writer's node may have started sooner
+            previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None
         if is_own:
             self._name, self._serial = names[-1], stored.serial
-            previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None
         elif outcome is None and self._now() - stored.updated_at < IN_USE_S and not has_trained:
             self._name = ""  # a launch that is rejected, because the directory is in use, must not change it
         if previous is not None:
