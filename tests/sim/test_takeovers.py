@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from itertools import pairwise
+
 import pytest
 
+from sim.jobs.hosted.invariants import HostedInvariants, Limitation
 from sim.jobs.plan import Fault, HostKind, JobPlan, Script, Start, plan_of
 from sim.jobs.run import run_job
 
@@ -33,6 +37,73 @@ def test_the_last_node_finishes_after_the_holder_and_its_successor_are_lost(star
     trace = trace_of(start, *losses, replicas=3, nodes=3, script=Script(steps=18))
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (2, 1)
     assert "went back" not in trace
+
+
+def limitation(reason):
+    """Expect ``pytest.fail``. A failed assertion about the scenario itself is still an error."""
+    return pytest.mark.xfail(raises=pytest.fail.Exception, reason=reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "start",
+    [
+        Start.HOME,
+        Start.SCRIPT,
+        pytest.param(
+            Start.DIRECTORY,
+            marks=limitation(
+                "The holder trains alone until its peers join, with the only copy of the state."
+            ),
+        ),
+    ],
+)
+def test_no_step_is_lost_if_the_holder_is_lost_early_and_its_successor_soon_afterward(start):
+    trace = trace_of(start, Fault(HostKind.LOSE, step=6), Fault(HostKind.LOSE, step=11), replicas=3, nodes=3)
+    assert (trace.count("Took over"), trace.count("EXITS with 0")) == (2, 1)
+    if rollback := re.search("the job went back.*", trace):
+        pytest.fail(rollback[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "step",
+    [
+        pytest.param(
+            20, marks=limitation("A storage outage pauses training for a minute after a node's loss.")
+        ),
+        pytest.param(160, marks=pytest.mark.chaos),
+    ],
+    ids=["soon", "after a minute"],
+)
+def test_training_continues_through_a_storage_outage_after_a_spare_has_replaced_a_lost_node(step):
+    faults = Fault(HostKind.LOSE, step=4), Fault(HostKind.BROKEN_STORAGE, step, length_s=30.0)
+    trace = trace_of(Start.DIRECTORY, *faults, spares=1, script=Script(steps=step + 15))
+    assert trace.count("EXITS with 0") == 2
+    outage = trace.partition("FAULT make storage return errors")[2]
+    commits_at = [float(at) for at in re.findall(r"([\d.]+) .*: commits step", outage)]
+    if (pause_s := max(later - earlier for earlier, later in pairwise(commits_at))) > 5.0:
+        pytest.fail(f"training paused for {pause_s:.0f} s")
+
+
+SEEDS_OF_LIMITATIONS = {
+    Limitation.NODE_LOST_AFTER_TRAINING: 214,
+    Limitation.UNRECORDED_SUCCESS: 234,
+    Limitation.STORAGE_ERROR_AT_START: 1567,
+    Limitation.SPARE_REPLACES_ONLY_COPY: 1904,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "known", [pytest.param(each, marks=limitation(f"See {each}."), id=each.name) for each in Limitation]
+)
+def test_the_invariants_hold_without_tolerating_a_known_limitation(known, monkeypatch):
+    plan = plan_of(SEEDS_OF_LIMITATIONS[known])
+    assert run_job(plan).violations == []
+    monkeypatch.setattr(HostedInvariants, "tolerated", HostedInvariants.tolerated - {known})
+    if violations := run_job(plan).violations:
+        pytest.fail(str(violations[0]))
 
 
 def test_a_spare_takes_the_rank_of_a_lost_holder():

@@ -15,21 +15,20 @@ and two launchers that a lighthouse has answered for some seconds do not run the
 ``storage-alone``: while only storage has faults, no lighthouse retires or moves, and no worker restarts.
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
-with 0, including the spares. The exceptions are:
-
-- No launcher that has seen the lease outlives the holder.
-- A replica that spans nodes has completed training, and loses a node before it exits.
-- A replica has succeeded, but the launcher cannot know (see ``true-exit``), not even from the lease.
+with 0, including the spares. This requires a launcher that has seen the lease and outlives the holder.
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
-one of them has reached that successor. A replica no longer counts as a copy once a spare has taken its place
-in a quorum. A node whose rank a spare has taken need not rejoin in place, but must still not hold the only
-copy. If no lighthouse has served for the quorum timeout, a replica may end with the only copy.
+one of them has reached that successor. A node whose rank a spare has taken need not rejoin in place, but must
+still not hold the only copy. If no lighthouse has served for the quorum timeout, a replica may end with the
+only copy.
+
+ProcGuard violates these invariants in the cases of ``Limitation``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from math import inf
 from typing import cast
 
@@ -54,7 +53,27 @@ SEAT_S = 3.0
 """The time in which a launcher that gets answers gives up a node rank that it has lost."""
 
 
+class Limitation(Enum):
+    """A known violation. It is tolerated, so that random jobs can still find the unknown ones.
+
+    Each has a strict expected failure in ``tests/sim/test_takeovers.py``. Remove it once that test passes.
+    """
+
+    NODE_LOST_AFTER_TRAINING = auto()
+    """``takeover``: the job fails if a replica that spans nodes loses one after its last step."""
+    UNRECORDED_SUCCESS = auto()
+    """``takeover``: a node that finishes while no lighthouse can write the lease leaves no record of that.
+    The others cannot tell its success from a crash, and exit with an error."""
+    STORAGE_ERROR_AT_START = auto()
+    """``true-exit``: a new launcher exits with 2 if it cannot read the lease, instead of retrying."""
+    SPARE_REPLACES_ONLY_COPY = auto()
+    """``last-copy``: a node that was cut off is stopped once a spare has its rank, even with the only copy of
+    the state."""
+
+
 class HostedInvariants(JobInvariants):
+    tolerated = frozenset(Limitation)
+
     def begin_launch(self, *, must_finish: bool) -> None:
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
@@ -85,7 +104,8 @@ class HostedInvariants(JobInvariants):
         plan = self._cluster.plan
         # Without a home address, a new node does not join a job that has completed training.
         is_lost = fault.kind is HostKind.LOSE or (fault.kind in KILLS and plan.start is Start.DIRECTORY)
-        self._is_survivable &= not (is_lost and self._is_ending and plan.nodes > plan.replicas)
+        if Limitation.NODE_LOST_AFTER_TRAINING in self.tolerated:
+            self._is_survivable &= not (is_lost and self._is_ending and plan.nodes > plan.replicas)
 
     def terminated_by_fault(self, processes: Sequence[Process]) -> None:
         super().terminated_by_fault(processes)
@@ -147,6 +167,8 @@ class HostedInvariants(JobInvariants):
 
     def configures(self, rank: Rank, quorum_id: int) -> None:
         super().configures(rank, quorum_id)
+        if Limitation.SPARE_REPLACES_ONLY_COPY not in self.tolerated:
+            return
         launcher = rank.agent.launcher
         for attempt in self._attempts.values():
             for each in attempt.ranks:
@@ -238,13 +260,15 @@ class HostedInvariants(JobInvariants):
         self._has_exited |= launcher.lighthouse is self._cluster.lighthouse
         if not self._is_survivable or code == DONE or hosting is None or not hosting.state.has_joined:
             return
-        if self._succeeded_at == inf or self._is_success_in_lease():
+        is_unrecorded = self._succeeded_at < inf and not self._is_success_in_lease()
+        if not (is_unrecorded and Limitation.UNRECORDED_SUCCESS in self.tolerated):
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
 
     def _can_know(self, launcher: Launcher) -> bool:
-        """A new launcher has no lighthouse to ask if it cannot read the lease."""
         hosting = cast("HostedLauncher", launcher).hosting
-        return hosting is not None and hosting.state.address is not None and super()._can_know(launcher)
+        has_read_lease = hosting is not None and hosting.state.address is not None
+        is_excused = not has_read_lease and Limitation.STORAGE_ERROR_AT_START in self.tolerated
+        return not is_excused and super()._can_know(launcher)
 
     def _is_success_in_lease(self) -> bool:
         site = cast("HostedLauncher", self._started[0]).site
