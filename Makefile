@@ -3,6 +3,7 @@
 PYTHON ?= python3
 # One more worker than cores, because many tests wait for other processes.
 PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist worksteal
+CHAOS_SAMPLE ?= 12
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -31,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(READY)
 	$(BIN)/procguard demo
 
-# The core and the PyTorch adapter, without their slow tests. tests/parts.py defines the parts.
+# The core and the PyTorch adapter, without their slow tests. tests/parts.py selects them.
 test: $(COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=core
 
@@ -39,12 +40,13 @@ test: $(COMPILED)
 .PHONY: nemesis release-check
 
 # Adds the slow tests, the frameworks, torchft, the browser, Slurm and promtool, and fails if one is missing.
+# It also runs a few of the chaos tests, and other ones for each commit.
 test-all: $(ALL_COMPILED)
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=all
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=all --chaos-sample=$(CHAOS_SAMPLE)
 
 # Only what test-all adds to test.
 test-rest: $(ALL_COMPILED)
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest --chaos-sample=$(CHAOS_SAMPLE)
 
 test-integrations: $(ALL_COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
@@ -122,8 +124,8 @@ nemesis: $(INTEGRATIONS_READY)
 	$(BIN)/python -m nemesis --nodes
 	$(BIN)/python -m nemesis --bucket
 
-# A sample of chaos and nemesis, in at most 20 minutes on an idle machine. SEED=n repeats one.
-release-check: $(INTEGRATIONS_READY)
+# The environments, and then a 20-minute sample of chaos and nemesis. SEED=n repeats one.
+release-check: $(INTEGRATIONS_READY) test-environments
 	$(BIN)/python -m tests.release_check $(SEED:%=--seed=%) $(MINUTES:%=--minutes=%) $(PARALLEL)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.

@@ -10,6 +10,13 @@ import tempfile
 import pytest
 from hypothesis import settings
 
+from tests.harness.job import Job
+from tests.harness.ports import release_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.seeds import SEED
+from tests.harness.training import Training
+from tests.lighthouse.running import PATIENT, Lighthouse
+
 pytest_plugins = ["tests.parts"]
 
 # A developer's settings must not affect the tests or the processes that they start.
@@ -40,7 +47,9 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option
 def pytest_configure(config):
+    config.option.hypothesis_seed = config.option.hypothesis_seed or str(SEED)
     # Older Hypothesis versions ask the garbage collector for references to their random generator. After
     # gc.freeze(), they find none and emit a false warning.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
@@ -53,6 +62,37 @@ def no_checkpoints_in_the_clone(request):
     existed = os.path.exists(directory)
     yield
     assert existed or not os.path.exists(directory), f"this test, or a concurrent one, created {directory}"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def ports_of_the_module():
+    yield
+    release_ports()
+
+
+@pytest.fixture(scope="module")
+def lighthouse_address():
+    with Lighthouse("--port=0") as lighthouse:
+        yield lighthouse.listening().address
+
+
+@pytest.fixture(scope="module")
+def patient_lighthouse():
+    with Lighthouse("--port=0", *PATIENT) as lighthouse:
+        yield f"127.0.0.1:{lighthouse.listening().port}"
+
+
+@pytest.fixture
+def job(tmp_path):
+    with Job(tmp_path, PYTHONPATH=REPOSITORY, TMPDIR=tmp_path) as job:
+        yield job
+
+
+@pytest.fixture
+def training(tmp_path):
+    pytest.importorskip("torch")
+    with Training(tmp_path) as training:
+        yield training
 
 
 def pytest_unconfigure() -> None:

@@ -74,11 +74,11 @@ def main():
         parser.error(f"--minutes must be a positive number, got {options.minutes}.")
     print(f"Release check with SEED={options.seed}", flush=True)
     start, failed = time.monotonic(), []
-    environ = os.environ | {"CHAOS_SEED": str(options.seed)}
+    environ = os.environ | {"TEST_SEED": str(options.seed)}
     for words in commands(
         options.seed, 60 * options.minutes, pytest_arguments, lambda: time.monotonic() - start
     ):
-        line = f"CHAOS_SEED={options.seed} python -m {shlex.join(words)}"
+        line = f"TEST_SEED={options.seed} python -m {shlex.join(words)}"
         print(line, flush=True)
         if (status := subprocess.call([sys.executable, "-m", *words], env=environ)) != 0:
             failed.append(line)

@@ -11,9 +11,10 @@ from typing import Any
 from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.wire.messages import Rank
-from tests.client.fakes import DEADLINE_S, FakeCheckpoints, FakeMembership, participant, quorum
+from tests.client.fakes import FakeCheckpoints, FakeMembership, participant, quorum
+from tests.harness.waiting import DEADLINE_S
 
-LONG = timedelta(seconds=60)
+LONG = timedelta(seconds=2 * DEADLINE_S)
 RULES = StepOptions(1, True, WorldSizeMode.DYNAMIC, False, LONG, LONG, 0, None)
 
 

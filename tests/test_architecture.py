@@ -22,8 +22,8 @@ import pytest
 
 import procguard
 from procguard.aliases import ALIASES, MOVED
+from tests.harness.process import REPOSITORY
 
-REPOSITORY = Path(__file__).parent.parent
 PACKAGE = REPOSITORY / "procguard"
 
 

@@ -7,13 +7,12 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from procguard.system import ctrl_c
+from tests.harness.process import REPOSITORY
 
-REPOSITORY = Path(__file__).parent.parent
 _SCRIPTS = (
     (REPOSITORY / "pyproject.toml").read_text().partition("[project.scripts]\n")[2].partition("\n\n")[0]
 )

@@ -29,9 +29,10 @@ from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.step.description import Description, quorum_secret
 from procguard.errors import CollectiveError, ConfigError, UsageError
 from procguard.transport.zmq.rank_server import ZmqRankServer
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
+from tests.adapters.ranks import LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, connect_to, port_of
 from tests.client.fakes import participant, quorum
+from tests.harness.waiting import DEADLINE_S
 from tests.keys import Keys
 
 
@@ -179,6 +180,7 @@ print(json.dumps(carried), flush=True), input()
 """
 
 
+@pytest.mark.slow
 def test_gloo_allreduce_traffic_uses_only_the_selected_network_interface():
     """Two ranks run in network namespaces that are connected by two network interfaces.
 

@@ -8,7 +8,7 @@ import pytest
 
 from procguard import exit_codes
 from procguard.errors import ConfigError, LighthouseUnreachable, ProcGuardError, ReplicaGroupLost
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
 
 
 def test_the_docs_list_exactly_the_defined_exit_codes() -> None:

@@ -15,7 +15,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.lighthouse.running import REPOSITORY, Lighthouse
+from tests.harness.process import REPOSITORY
+from tests.lighthouse.running import Lighthouse
+
+pytestmark = pytest.mark.slow
 
 PRELUDE = """
 import ctypes, os, signal, threading

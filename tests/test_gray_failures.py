@@ -13,6 +13,8 @@ from datetime import timedelta
 
 import pytest
 
+from tests.harness.waiting import until
+
 np = pytest.importorskip("numpy")
 
 from benchmarks.fleet import lighthouse  # noqa: E402
@@ -24,8 +26,10 @@ from procguard.client.healing import fetch  # noqa: E402
 from procguard.client.membership.diagnosis import unreachable  # noqa: E402
 from procguard.env import parse_address  # noqa: E402
 from procguard.errors import ReplicaQuarantined, UsageError  # noqa: E402
+from tests.harness.waiting import LONG_DEADLINE_S  # noqa: E402
 
-DEADLINE_S = 90.0
+pytestmark = pytest.mark.slow
+
 FLAGS = "--heartbeat-timeout-ms=20000 --thread-heartbeat-timeout-ms=20000 --stall-timeout-ms=500"
 QUARANTINE_FLAGS = "--quarantine-backoff-ms=100 --quarantine-probes=1"
 
@@ -37,7 +41,7 @@ def lighthouse_address():
         yield lighthouse_address
 
 
-class Job:
+class ThreadReplicas:
     """Replicas that train in threads, with the averaged gradients and the error of each."""
 
     def __init__(self, lighthouse_address, job_id, stack):
@@ -73,24 +77,21 @@ class Job:
 
         thread = threading.Thread(target=train, daemon=True)
         thread.start()
-        self._stack.callback(thread.join, DEADLINE_S)
+        self._stack.callback(thread.join, LONG_DEADLINE_S)
         self._stack.callback(manager.shutdown, False)
 
     def view(self):
         target = lighthouse_status.Target(parse_address(self._address), "the test")
-        return lighthouse_status.ask(target, self._job_id, DEADLINE_S).jobs[0]
+        return lighthouse_status.ask(target, self._job_id, LONG_DEADLINE_S).jobs[0]
 
     def until(self, condition):
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline, (self.errors, self.view().health)
-            time.sleep(0.05)
+        until(condition, lambda: (self.errors, self.view().health))
 
 
 @pytest.fixture
 def job(lighthouse_address, request):
     with ExitStack() as stack:
-        yield Job(lighthouse_address, request.node.name, stack)
+        yield ThreadReplicas(lighthouse_address, request.node.name, stack)
 
 
 def test_a_replica_with_nan_gradients_is_excluded_from_the_average_and_then_quarantined(job):
@@ -113,7 +114,7 @@ def test_the_lighthouse_status_names_a_hanging_replica_and_shows_its_stack_trace
 
     def hangs_in_step_five(manager):
         if manager.current_step() == 5:
-            released.wait(DEADLINE_S)
+            released.wait(LONG_DEADLINE_S)
         return 1.0
 
     job.start("a", lambda manager: 1.0)
@@ -149,6 +150,7 @@ def test_a_state_transfer_that_keeps_making_progress_may_outlast_the_manager_tim
     assert state["weights"].sum() == 48 << 20
 
 
+@pytest.mark.core
 def test_the_reachability_check_reports_only_addresses_that_do_not_accept_connections():
     with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

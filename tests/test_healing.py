@@ -26,9 +26,12 @@ from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.errors import UnsupportedState
 from procguard.wire.messages import Participant, Quorum
-from tests.client.fakes import DEADLINE_S, FakeMembership, quorum
+from tests.client.fakes import FakeMembership, quorum
+from tests.harness.waiting import DEADLINE_S
 
-LONG = timedelta(seconds=60)  # expires only if something is broken
+pytestmark = pytest.mark.slow
+
+LONG = timedelta(seconds=2 * DEADLINE_S)  # expires only if something is broken
 ENDLESS = timedelta(hours=1)  # longer than the deadline of any test
 SHORT = timedelta(seconds=6)  # the stalled-transfer test waits for half of this timeout
 STATE_BYTES = 3 * SEND_CHUNK_BYTES
@@ -259,6 +262,8 @@ def make_job() -> Iterator[Callable[..., Replicas]]:
         yield make
 
 
+@pytest.mark.sample(1)
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("fault", "timeout", "expected_log_pattern"),
     [

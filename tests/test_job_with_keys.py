@@ -21,9 +21,11 @@ from procguard.main import main
 from procguard.transport.zmq.key_files import add_key, revoke_key
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity
 from procguard.wire.snapshot_messages import MemberState
-from tests.job import Job, Trainer
 from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse, Running
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
 
 FLAGS = ("--bind=0.0.0.0", "--heartbeat-timeout-ms=2000")
 
@@ -34,32 +36,32 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
 
 
 @pytest.fixture(scope="module")
-def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
+def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrainerJob]:
     directory = tmp_path_factory.mktemp("job")
-    with Job(directory, f"--keys={keys.directory}", *FLAGS) as job:
+    with TrainerJob(directory, f"--keys={keys.directory}", *FLAGS) as job:
         job.lighthouse.keys = keys.member()
         yield job
 
 
 @pytest.fixture
-def trainers(job: Job, keys: Keys) -> list[Trainer]:
+def trainers(job: TrainerJob, keys: Keys) -> list[Trainer]:
     """Return the job's two trainers, after starting any that is not running."""
     return job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.directory))
 
 
-def procguard(job: Job, *arguments: str, **environ: str) -> Result:
+def procguard(job: TrainerJob, *arguments: str, **environ: str) -> Result:
     """Run the ``procguard`` command against the job's lighthouse."""
     environ = {"PROCGUARD_LIGHTHOUSE": job.address, **environ}
     return CliRunner().invoke(main, arguments, env=environ)
 
 
 def test_no_key_secret_appears_in_logs_status_or_process_environments(
-    job: Job, trainers: list[Trainer], keys: Keys
+    job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
     secrets = keys.secrets()
     assert len(secrets) == 4
-    seen = [job.snapshot(), *(trainer.log for trainer in trainers), *job.lighthouse.seen]
-    for pid in job.processes():
+    seen = [job.snapshot(), *(trainer.log for trainer in trainers), job.lighthouse.output]
+    for pid in job.tagged_pids():
         process = psutil.Process(pid)
         seen += [process.cmdline(), process.environ()]
     assert any("procguard.client.membership.listener" in str(line) for line in seen)
@@ -67,7 +69,7 @@ def test_no_key_secret_appears_in_logs_status_or_process_environments(
 
 
 def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
-    job: Job, trainers: list[Trainer], keys: Keys
+    job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
     survivor, victim = trainers
     victim.inject_signal(signal.SIGKILL)
@@ -77,7 +79,9 @@ def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
     job.check()
 
 
-def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, trainers: list[Trainer], keys: Keys) -> None:
+def test_a_job_with_keys_survives_a_lighthouse_restart(
+    job: TrainerJob, trainers: list[Trainer], keys: Keys
+) -> None:
     incarnations = [trainer.incarnation for trainer in trainers]
     job.kill_lighthouse()
     job.start_lighthouse()
@@ -88,7 +92,7 @@ def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, trainers: list[
     job.check()
 
 
-def test_only_an_operator_can_evict_a_replica(job: Job, trainers: list[Trainer], keys: Keys) -> None:
+def test_only_an_operator_can_evict_a_replica(job: TrainerJob, trainers: list[Trainer], keys: Keys) -> None:
     survivor, victim = trainers
     key_of_a, key_of_op = str(keys.path("a")), str(keys.directory)
     rejected = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
@@ -119,7 +123,7 @@ def test_only_an_operator_can_evict_a_replica(job: Job, trainers: list[Trainer],
 
 
 def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
-    job: Job, trainers: list[Trainer], keys: Keys
+    job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
     """A drained replica finishes its step and exits gracefully, so its peer commits every step."""
     survivor, leaver = trainers
@@ -142,7 +146,7 @@ def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
 
 
 def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the_replica(
-    job: Job, trainers: list[Trainer], keys: Keys
+    job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
     """The other replicas are notified of the eviction and keep training.
 
@@ -157,12 +161,12 @@ def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the
     job.await_notifications(joiner, trainers)
     job.await_training(*trainers)
     assert job.members()["c"].state is MemberState.FAILED
-    joiner.close()
+    joiner.process.close()
     for pid in joiner.last["listeners"]:
         os.kill(pid, signal.SIGKILL)
 
 
-def test_the_status_command_fails_without_a_key_and_suggests_setting_procguard_keys(job: Job) -> None:
+def test_the_status_command_fails_without_a_key_and_suggests_setting_procguard_keys(job: TrainerJob) -> None:
     shown = procguard(job, "status", "--timeout=0.2")
     assert shown.exit_code == 1
     assert "set PROCGUARD_KEYS" in shown.stderr
@@ -182,7 +186,7 @@ def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
             "REPLICA_ID": "a",
         }
         with Running("tests.trainer", environ=environ) as trainer:
-            assert trainer.exit_code() == LOST_PEERS
+            assert trainer.wait() == LOST_PEERS
             errors = trainer.rest_of_errors().splitlines()[-1]
         assert errors.startswith(
             "procguard.errors.LighthouseUnreachable: no lighthouse answered at 127.0.0.1:"
@@ -194,21 +198,23 @@ def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
 def test_a_lighthouse_does_not_start_on_0_0_0_0_without_keys_or_the_insecure_flag(keys: Keys) -> None:
     """It also does not start if its key directory lacks ``lighthouse.key``."""
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
-        assert lighthouse.exit_code() == 2
+        assert lighthouse.wait() == 2
         errors = lighthouse.rest_of_errors()
     assert "procguard keys new DIR --members a b c" in errors
     assert "--insecure" in errors
     path = keys.path("a")
     with Running("procguard.lighthouse.cli", "--port=0", f"--keys={path.parent}") as lighthouse:
-        assert lighthouse.exit_code() == 2
+        assert lighthouse.wait() == 2
         assert "has no lighthouse.key" in lighthouse.rest_of_errors()
 
 
-def test_both_ranks_of_a_replica_group_commit_steps_with_a_shared_member_key(job: Job, keys: Keys) -> None:
+def test_both_ranks_of_a_replica_group_commit_steps_with_a_shared_member_key(
+    job: TrainerJob, keys: Keys
+) -> None:
     run = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "WORLD_SIZE": "2", "PROCGUARD_JOB_ID": "group"}
     ranks = [job.start("b", PROCGUARD_KEYS=str(keys.directory), RANK=str(rank), **run) for rank in range(2)]
     job.until(
         lambda: all(len(rank.events_of("step", committed=True)) > 2 for rank in ranks), "both ranks commit"
     )
     for rank in ranks:
-        rank.close()
+        rank.process.close()

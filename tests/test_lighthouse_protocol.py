@@ -29,7 +29,10 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import MemberState
 from tests.client.fakes import EPOCH, KILLED, SETTINGS
+from tests.harness.seeds import seeds
 from tests.virtual_cluster import Trainer, VirtualCluster
+
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "c")
 
@@ -61,6 +64,7 @@ def only_notification(cluster: VirtualCluster, replica_id: str, *survivors: str)
 # --- Normal operation ---
 
 
+@pytest.mark.core
 def test_trainers_join_form_a_quorum_and_send_heartbeats(cluster: VirtualCluster) -> None:
     assert [cluster.member(name).state for name in NAMES] == [MemberState.ALIVE] * 3
     assert all(trainer.listener and trainer.listener.is_ready for trainer in cluster.trainers.values())
@@ -792,7 +796,7 @@ def test_repeated_lighthouse_restarts_evict_no_member(cluster: VirtualCluster) -
 # --- Random faults ---
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_random_transient_faults_cause_no_failure_notification_and_every_quorum_forms(seed: int) -> None:
     """The faults are brief disconnects, dropped messages, and restarts of listeners and of the lighthouse."""
     rng = random.Random(seed)
@@ -844,7 +848,7 @@ def disturb(cluster: VirtualCluster, rng: random.Random, epochs: list[int]) -> N
         wire.dropped_types = ()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_random_crashes_and_departures_are_each_reported_to_the_survivors_exactly_once(seed: int) -> None:
     """Trainers exit and are replaced amid transient network faults. No live trainer is reported as failed."""
     rng = random.Random(seed)

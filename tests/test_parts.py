@@ -1,16 +1,15 @@
-"""The ``--part`` pytest option, which splits the suite into core, slow and integration tests."""
+"""The pytest plugin that selects tests by their markers and by the run's seed."""
 
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
-from types import SimpleNamespace
 
 import pytest
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY
-from tests.parts import INTEGRATIONS, SLOW, kind_of, matches
+from tests.harness.process import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 SUITE = """
 import pytest
@@ -21,60 +20,73 @@ def test_plain(): pass
 def test_marked(): pass
 
 @pytest.mark.slow
-def test_slow(): pass
+class TestSlow:
+    def test_slow(self): pass
+
+    @pytest.mark.core
+    def test_quick(self): pass
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("case", range(50))
+def test_chaos(case): pass
+
+@pytest.mark.chaos
+@pytest.mark.long
+def test_long(): pass
 
 def test_unmarked(): pytest.importorskip("a_missing_package")
 """
+TABLE = """
+import pytest
+
+@pytest.mark.sample(1, per="row")
+@pytest.mark.parametrize("column", "01234")
+@pytest.mark.parametrize("row", "abcde")
+def test_cell(row, column): pass
+"""
 
 
-@pytest.mark.parametrize("pattern", INTEGRATIONS)
-def test_each_pattern_that_selects_integration_tests_matches_an_existing_file(pattern):
-    assert list(REPOSITORY.glob(pattern.partition("::")[0]))
-
-
-@pytest.mark.parametrize("pattern", SLOW)
-def test_each_slow_file_exists_and_has_the_tests_that_stay_in_the_core(pattern):
-    sources = [path.read_text() for path in REPOSITORY.glob(pattern) if path.is_file()]
-    defined = re.findall(r"def (test_\w+)", "".join(sources))
-    assert defined
-    for kept in SLOW[pattern]:
-        assert any(matches(name, kept.partition("[")[0]) for name in defined), kept
-
-
-@pytest.mark.parametrize(("case", "kind"), [("README-0", "core"), ("quickstart-0", "slow")])
-def test_a_slow_file_keeps_only_the_listed_case_in_the_core(case, kind):
-    name = f"test_script_from_the_docs_finishes[{case}]"
-    node_id = f"tests/docs/test_scripts_survive_a_kill.py::{name}"
-    assert kind_of(SimpleNamespace(name=name, nodeid=node_id, get_closest_marker=lambda _: None)) == kind
+def run_pytest(job, suite, *options, seed=1, name=""):
+    job.write("test_suite.py", suite)
+    command = sys.executable, "-m", "pytest", "-p", "tests.parts", "-q", *options, job.directory / name
+    process = job.spawn(
+        *command, cwd=REPOSITORY, PYTEST_DISABLE_PLUGIN_AUTOLOAD=1, PYTEST_ADDOPTS="", TEST_SEED=seed
+    )
+    process.wait()
+    return process.output
 
 
 @pytest.mark.parametrize(
-    ("options", "summary"),
+    ("options", "names"),
     [
-        (["--part=core"], "1 failed, 1 passed, 2 deselected"),
-        (["--part=integrations", "--collect-only"], "1/4 tests collected"),
-        (["--part=rest", "--collect-only"], "2/4 tests collected"),
-        ([], "3 passed, 1 skipped"),
+        (["--part=integrations"], ["marked"]),
+        (["--part=rest"], ["marked", "slow"]),
+        (["--part=slow", "--chaos-sample=9"], ["slow", "chaos"]),
+        (["-m", "long"], ["long"]),
+        ([], ["plain", "marked", "slow", "quick", "unmarked"]),
     ],
 )
-@pytest.mark.slow
-def test_the_part_option_selects_tests_and_turns_a_missing_package_skip_into_a_failure(
-    tmp_path, monkeypatch, options, summary
-):
-    """Run pytest on a small sample suite with the given options, and check its summary line."""
-    (tmp_path / "test_suite.py").write_text(SUITE)
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "tests.parts",
-        "-q",
-        *options,
-        tmp_path / "test_suite.py",
-    ]
-    ran = subprocess.run(
-        command, cwd=REPOSITORY, capture_output=True, text=True, timeout=DEADLINE_S, check=False
-    )
-    assert summary in ran.stdout
+def test_options_select_tests_by_their_markers(job, options, names):
+    listing = run_pytest(job, SUITE, "--collect-only", *options)
+    assert re.findall(r"(?m)^\S*::test_([a-z]+)\S*$", listing) == names
+
+
+@pytest.mark.parametrize(
+    ("options", "summary"), [(["--part=core"], "1 failed, 2 passed"), ([], "4 passed, 1 skipped")]
+)
+def test_the_part_option_turns_a_skip_for_a_missing_package_into_a_failure(job, options, summary):
+    assert summary in run_pytest(job, SUITE, *options)
+
+
+def test_a_sample_covers_each_row_and_column_and_leaves_the_other_cells_to_chaos(job):
+    def cells(*options, seed=1, name=""):
+        listing = run_pytest(job, TABLE, "--collect-only", *options, seed=seed, name=name)
+        assert f"TEST_SEED={seed} " in listing
+        return set(re.findall(r"(?m)^\S*::test_cell\[(.)-(.)\]$", listing))
+
+    chosen = cells()
+    assert [sorted(each) for each in zip(*chosen, strict=True)] == [list("abcde"), list("01234")]
+    assert chosen != cells(seed=2)
+    others = cells("-m", "chaos")
+    assert len(others) == 20 and not others & chosen
+    assert cells(name="test_suite.py") == chosen | others

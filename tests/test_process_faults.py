@@ -40,8 +40,10 @@ from procguard.wire.messages import (
     Welcome,
 )
 from procguard.wire.snapshot_messages import MemberState
-from tests.job import Job, Trainer
-from tests.lighthouse.running import closed_port
+from tests.harness.ports import reserve_ports
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
 
 REPLICAS = ("0", "1", "2")
 
@@ -53,9 +55,9 @@ class SharedJob:
         self._directory = directory
         self._stack = ExitStack()
         self._jobs = 0
-        self.job: Job | None = None
+        self.job: TrainerJob | None = None
 
-    def restored_job(self) -> Job:
+    def restored_job(self) -> TrainerJob:
         if self.job is not None:
             try:
                 self.job.kill_all_except(*REPLICAS)
@@ -66,7 +68,7 @@ class SharedJob:
         self._jobs += 1
         directory = self._directory / f"job-{self._jobs}"
         directory.mkdir()
-        self.job = self._stack.enter_context(Job(directory))
+        self.job = self._stack.enter_context(TrainerJob(directory))
         self.job.ensure_training(*REPLICAS)
         return self.job
 
@@ -83,7 +85,7 @@ def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedJob]:
 
 
 @pytest.fixture
-def job(shared_job: SharedJob) -> Iterator[Job]:
+def job(shared_job: SharedJob) -> Iterator[TrainerJob]:
     """Yield the shared job of three trainers, restored so that one failing test does not break the rest.
 
     After the test, the three trainers must train together, with equal weights and no stray processes.
@@ -96,7 +98,7 @@ def job(shared_job: SharedJob) -> Iterator[Job]:
 
 
 @pytest.fixture
-def trainers(job: Job) -> list[Trainer]:
+def trainers(job: TrainerJob) -> list[Trainer]:
     """Return the three trainers of the shared job."""
     return job.ensure_training(*REPLICAS)
 
@@ -104,7 +106,8 @@ def trainers(job: Job) -> list[Trainer]:
 # --- Trainer exits ---
 
 
-def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trainers: list[Trainer]) -> None:
+@pytest.mark.core
+def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: TrainerJob, trainers: list[Trainer]) -> None:
     *survivors, victim = trainers
     victim.hang()
     victim.inject_signal(signal.SIGKILL)
@@ -130,7 +133,7 @@ EXITS = {
 
 
 def test_each_kind_of_trainer_exit_is_reported_to_the_survivors_with_its_cause(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     victim_ids = [f"victim-{number}" for number in range(len(EXITS))]
     victims = job.ensure_training(*REPLICAS, *victim_ids)[len(trainers) :]
@@ -138,11 +141,11 @@ def test_each_kind_of_trainer_exit_is_reported_to_the_survivors_with_its_cause(
         victim.fail_with(code)
         assert job.await_notifications(victim, trainers) == {cause}, code
     job.await_training(*trainers)
-    victims[-1].close()  # the trainer that called exec() is still running
+    victims[-1].process.close()  # the trainer that called exec() is still running
 
 
 def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     """The listener ignores SIGINT and other job-wide signals, so it survives to report the trainer's exit."""
     *survivors, victim = trainers
@@ -156,7 +159,7 @@ def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
 
 
 def test_replacement_trainers_train_together_after_all_trainers_are_killed(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     for victim in trainers:
         victim.inject_signal(signal.SIGKILL)
@@ -169,7 +172,7 @@ def test_replacement_trainers_train_together_after_all_trainers_are_killed(
 
 @pytest.mark.parametrize("empty_state_dir", [False, True], ids=["same state", "empty state"])
 def test_trainers_survive_a_lighthouse_restart(
-    job: Job, trainers: list[Trainer], empty_state_dir: bool
+    job: TrainerJob, trainers: list[Trainer], empty_state_dir: bool
 ) -> None:
     before = [trainer.incarnation for trainer in trainers]
     job.kill_lighthouse()
@@ -180,7 +183,7 @@ def test_trainers_survive_a_lighthouse_restart(
 
 
 def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     *survivors, victim = trainers
     job.kill_lighthouse()
@@ -195,7 +198,7 @@ def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
 
 
 def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     *survivors, victim = trainers
     job.kill_lighthouse()
@@ -207,11 +210,11 @@ def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(
 
 
 def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_resumed(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     before = [trainer.incarnation for trainer in trainers]
     lines = [trainer.log.count("No response from the lighthouse for") for trainer in trainers]
-    job.lighthouse.send(signal.SIGSTOP)
+    job.lighthouse.send_signal(signal.SIGSTOP)
     job.until(
         lambda: all(
             t.log.count("No response from the lighthouse for") > n
@@ -219,7 +222,7 @@ def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_res
         ),
         "all have logged the outage",
     )
-    job.lighthouse.send(signal.SIGCONT)
+    job.lighthouse.send_signal(signal.SIGCONT)
     job.await_training(*trainers)
     assert [trainer.incarnation for trainer in trainers] == before
 
@@ -228,7 +231,7 @@ def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_res
 
 
 def test_a_killed_listener_is_replaced_and_the_new_listener_reports_exits(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     *survivors, victim = trainers
     incarnation, (listener,) = victim.incarnation, victim.last["listeners"]
@@ -244,7 +247,9 @@ def test_a_killed_listener_is_replaced_and_the_new_listener_reports_exits(
     job.await_training(*survivors)
 
 
-def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trainers: list[Trainer]) -> None:
+def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(
+    job: TrainerJob, trainers: list[Trainer]
+) -> None:
     victim = trainers[-1]
     (listener,) = victim.last["listeners"]
     before = victim.incarnation
@@ -257,7 +262,9 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trai
     job.await_training(*trainers)
 
 
-def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trainers: list[Trainer]) -> None:
+def test_a_trainer_killed_together_with_its_listener_is_reported(
+    job: TrainerJob, trainers: list[Trainer]
+) -> None:
     *survivors, victim = trainers
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
@@ -271,7 +278,7 @@ def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, train
 
 @pytest.mark.parametrize("signum", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
 def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
-    job: Job, trainers: list[Trainer], signum: signal.Signals
+    job: TrainerJob, trainers: list[Trainer], signum: signal.Signals
 ) -> None:
     *survivors, victim = trainers
     victim.inject_signal(signum)
@@ -285,7 +292,9 @@ def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
 
 
 def test_a_trainer_suspended_for_less_than_the_heartbeat_timeout_is_not_evicted(tmp_path: Path) -> None:
-    with Job(tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")) as job:
+    with TrainerJob(
+        tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
+    ) as job:
         both = job.ensure_training("0", "1")
         before = [trainer.incarnation for trainer in both]
         os.kill(both[1].pid, signal.SIGSTOP)
@@ -306,7 +315,7 @@ def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_w
     tmp_path: Path, hang_code: str
 ) -> None:
     """The trainer hangs in a busy loop or while holding the GIL."""
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         both = survivor, victim = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         victim.faulted_incarnations.append(victim.incarnation)
         victim.hang(hang_code)
@@ -330,7 +339,7 @@ def test_a_step_may_exceed_the_progress_timeout_if_it_reports_progress_or_pauses
     tmp_path: Path, hang_code: str
 ) -> None:
     """The step calls ``Manager.report_progress`` or runs inside ``Manager.pause_progress``."""
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         both = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
         both[1].hang(hang_code)
@@ -348,7 +357,7 @@ def test_a_step_may_exceed_the_progress_timeout_if_it_reports_progress_or_pauses
 BALLAST = {"BALLAST_BYTES": str(3 << 24)}
 
 
-def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
+def pause_mid_transfer(job: TrainerJob, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
     """Start a fourth trainer, and pause the state transfer that heals it.
 
     Return the three original trainers, the one among them that sends the state, and the new trainer.
@@ -378,7 +387,7 @@ def test_a_joining_trainer_heals_from_another_peer_if_its_source_fails_mid_trans
 ) -> None:
     """The source, which is the peer that sends the training state, is killed or suspended."""
     mark = tmp_path / "mark"
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         trainers, source, joiner = pause_mid_transfer(job, mark)
         survivors = [trainer for trainer in trainers if trainer is not source]
         source.inject_signal(signum)
@@ -396,7 +405,7 @@ def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_t
     tmp_path: Path,
 ) -> None:
     mark = tmp_path / "mark"
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         trainers, _, joiner = pause_mid_transfer(job, mark)
         job.until(lambda: job.is_watched(joiner), "the joining trainer has a listener")
         joiner.faulted_incarnations.append(str(job.members()["joiner"].incarnation))
@@ -411,7 +420,7 @@ def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_t
 
 
 def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids(tmp_path: Path) -> None:
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         ours = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train")
         theirs = survivor, victim = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train2")
         before = [trainer.incarnation for trainer in ours]
@@ -437,7 +446,7 @@ def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids
 
 
 def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_failure(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     """The worker also gets a ``UsageError`` when it tries to use the Manager that it inherited."""
     before = [trainer.incarnation for trainer in trainers]
@@ -452,7 +461,7 @@ def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_fa
 
 
 def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_running(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     *survivors, victim = trainers
     earlier = len(victim.events_of("child"))
@@ -480,7 +489,7 @@ def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_runni
 
 
 def test_with_proactive_recovery_disabled_survivors_of_a_kill_keep_training_without_being_notified(
-    job: Job,
+    job: TrainerJob,
 ) -> None:
     threaded = {"PROCGUARD_PROACTIVE_RECOVERY": "0", "PROCGUARD_JOB_ID": "threaded"}
     *survivors, victim = job.ensure_training("t0", "t1", "t2", **threaded)
@@ -507,11 +516,12 @@ def http_server() -> Iterator[int]:
 
 
 def test_a_misconfigured_trainer_exits_with_a_single_error_that_names_the_problem(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     """The cases are an invalid boolean, a missing or wrong lighthouse address, and a duplicate replica ID."""
     holder = trainers[0]
-    with http_server() as http, closed_port() as closed:
+    closed = reserve_ports()
+    with http_server() as http:
         cases = [
             (
                 {"PROCGUARD_PROACTIVE_RECOVERY": "maybe"},
@@ -596,7 +606,7 @@ FRAMES = {
 
 
 def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
-    job: Job, trainers: list[Trainer]
+    job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     before = [trainer.incarnation for trainer in trainers]
     steps = [len(trainer.events_of("step", committed=False)) for trainer in trainers]
@@ -619,7 +629,9 @@ def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
     assert [len(trainer.events_of("step", committed=False)) for trainer in trainers] == steps
 
 
-def test_a_late_heartbeat_or_reconnect_does_not_revive_a_replica_that_was_marked_as_failed(job: Job) -> None:
+def test_a_late_heartbeat_or_reconnect_does_not_revive_a_replica_that_was_marked_as_failed(
+    job: TrainerJob,
+) -> None:
     lighthouse = job.lighthouse
     welcome = lighthouse.answer(HELLO)
     assert isinstance(welcome, Welcome)

@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S
 from tests.release_check import commands
 
 

@@ -15,7 +15,9 @@ import pytest
 
 from procguard.exit_codes import LOST_PEERS
 from procguard.wire.snapshot_messages import MemberState
-from tests.job import Job, Trainer
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
 
 RANKS = 2
 Groups = dict[str, list[Trainer]]
@@ -24,7 +26,7 @@ Groups = dict[str, list[Trainer]]
 class Agent:
     """Starts groups as torchrun does: all ranks together, with a new restart count each time."""
 
-    def __init__(self, job: Job, **environ: str) -> None:
+    def __init__(self, job: TrainerJob, **environ: str) -> None:
         self.job = job
         self.groups: Groups = {}
         self._environ = environ
@@ -54,7 +56,7 @@ class Agent:
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Yield the agent of a job that the tests share. Each test must leave both groups running."""
-    with Job(tmp_path_factory.mktemp("groups")) as job:
+    with TrainerJob(tmp_path_factory.mktemp("groups")) as job:
         agent = Agent(job)
         agent.start("0", "1")
         agent.await_training("0", "1")
@@ -159,7 +161,7 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
     tmp_path: Path,
 ) -> None:
     """With proactive recovery disabled, the ranks have no monitor process to notify them of failures."""
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         agent = Agent(job, PROCGUARD_PROACTIVE_RECOVERY="0")
         agent.start("0", "1")
         agent.await_training("0", "1")
@@ -173,7 +175,7 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
 
 
 def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outage(tmp_path: Path) -> None:
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         agent = Agent(job, PROCGUARD_CHECK_STATE_EVERY="3")
         agent.start("0", "1")
         agent.await_training("0", "1")
@@ -193,7 +195,7 @@ def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outag
 @pytest.mark.parametrize(("rank", "reply"), [(0, "GroupReusesQuorum"), (1, "CommitDecision")])
 def test_a_rank_gets_the_reply_that_a_killed_listener_delivered_only_to_the_other_rank(tmp_path, rank, reply):
     """The other rank sends nothing in the meantime, as if it were waiting for this one in a collective."""
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         agent = Agent(job)
         agent.start("0")
         agent.await_training("0")

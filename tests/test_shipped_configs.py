@@ -24,9 +24,9 @@ from pydantic_core import PydanticUndefined
 from procguard.adapters import ZMQCommunicationAdapter
 from procguard.config.loader import ConfigLoader, GuardConfig
 from procguard.config.problems import KeyPath, model_at, path_text
-from tests.adapters.communication.test_contract import eventually
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
-REPOSITORY = Path(__file__).parent.parent
 CONFIGS = REPOSITORY / "configs"
 FULL = CONFIGS / "procguard_config.yaml"
 EXAMPLE = CONFIGS / "example_config.yaml"
@@ -165,7 +165,7 @@ def test_a_worker_from_the_example_config_sends_heartbeats_and_exits_with_0_on_s
             text=True,
         )
         try:
-            assert eventually(lambda: len(heartbeats) >= 3)
+            until(lambda: len(heartbeats) >= 3)
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=60)
         finally:

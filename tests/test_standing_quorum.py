@@ -12,7 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from procguard.wire.messages import Phase
-from tests.job import Job, Trainer
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 REPLICAS = ("0", "1", "2", "3")
 STEPS_WITHOUT_LIGHTHOUSE = 100
@@ -20,25 +22,25 @@ STEPS_WITHOUT_LIGHTHOUSE = 100
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
-    with Job(tmp_path_factory.mktemp("standing")) as job:
+def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrainerJob]:
+    with TrainerJob(tmp_path_factory.mktemp("standing")) as job:
         yield job
 
 
-def is_standing(job: Job) -> bool:
+def is_standing(job: TrainerJob) -> bool:
     """Return whether the members are reusing a cached quorum."""
     (view,) = job.snapshot().jobs
     return view.quorum is not None and view.quorum.stands
 
 
-def full_job(job: Job) -> list[Trainer]:
+def full_job(job: TrainerJob) -> list[Trainer]:
     """Return the four trainers once they train together with a cached quorum."""
     trainers = job.ensure_training(*REPLICAS)
     job.until(lambda: is_standing(job), "the quorum is reused")
     return trainers
 
 
-def phase_of(job: Job, trainer: Trainer) -> Phase:
+def phase_of(job: TrainerJob, trainer: Trainer) -> Phase:
     return job.members()[trainer.replica_id].ranks[0].phase
 
 
@@ -48,7 +50,7 @@ def replicas_with_lost_steps(trainers: list[Trainer], seen: list[int]) -> list[s
     return [name for name, taken in steps.items() if not all(step["committed"] for step in taken)]
 
 
-def leave_and_return(job: Job, nth: int) -> list[str]:
+def leave_and_return(job: TrainerJob, nth: int) -> list[str]:
     """Make one replica leave and a replacement join and heal. Return the replicas that lost a step.
 
     The peers are notified of the departure while they compute their next step. A peer that entered a
@@ -71,16 +73,15 @@ def leave_and_return(job: Job, nth: int) -> list[str]:
     return replicas_with_lost_steps(trainers, seen)
 
 
-def test_peers_lose_no_step_when_a_replica_leaves_gracefully_and_rejoins(job: Job) -> None:
-    assert leave_and_return(job, 0) == []
+@pytest.mark.parametrize(
+    "count",
+    [1, pytest.param(20, marks=[pytest.mark.chaos, pytest.mark.long])],
+)
+def test_peers_lose_no_step_when_replicas_leave_gracefully_and_rejoin(job: TrainerJob, count: int) -> None:
+    assert [leave_and_return(job, nth) for nth in range(count)] == [[]] * count
 
 
-@pytest.mark.chaos
-def test_peers_lose_no_step_when_replicas_leave_gracefully_and_rejoin_twenty_times(job: Job) -> None:
-    assert [leave_and_return(job, nth) for nth in range(20)] == [[]] * 20
-
-
-def test_trainers_lose_no_step_while_the_lighthouse_is_killed_and_later_restarted(job: Job) -> None:
+def test_trainers_lose_no_step_while_the_lighthouse_is_killed_and_later_restarted(job: TrainerJob) -> None:
     trainers = full_job(job)
     seen = [len(trainer.events_of("step")) for trainer in trainers]
     quorum = trainers[0].last["quorum"]
@@ -98,7 +99,9 @@ def test_trainers_lose_no_step_while_the_lighthouse_is_killed_and_later_restarte
     job.check()
 
 
-def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replacement_joins(job: Job) -> None:
+def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replacement_joins(
+    job: TrainerJob,
+) -> None:
     *survivors, victim = full_job(job)
     job.kill_lighthouse()
     job.start_lighthouse()
@@ -111,7 +114,7 @@ def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replace
     job.check()
 
 
-def test_each_trainer_logs_only_one_warning_during_a_lighthouse_outage(job: Job) -> None:
+def test_each_trainer_logs_only_one_warning_during_a_lighthouse_outage(job: TrainerJob) -> None:
     """Further failed attempts to reconnect are logged at INFO level."""
     offsets = {trainer: len(trainer.log) for trainer in full_job(job)}
 

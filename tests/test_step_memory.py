@@ -22,6 +22,8 @@ from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica
 from tests.replicas import LONG, ReplicaSet
 
+pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+
 SIZE = 1_000
 
 

@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.job import Job, Trainer
 from tests.test_replica_groups import Agent
 from tests.trainer import STEP_S
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 SIGNAL_TIMES = 100
 
@@ -31,7 +33,7 @@ def assert_stopped_together(trainers: list[Trainer]) -> None:
 def stop(directory: Path, scope: str, seed: int) -> None:
     """Send SIGTERM to a random rank at a random time, and assert that the ranks in scope stop together."""
     random_ = random.Random(seed)
-    with Job(directory) as job:
+    with TrainerJob(directory) as job:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
         agent.start("0", "1")
         agent.await_training("0", "1")

@@ -5,7 +5,6 @@ The Managers run in one process, with a real lighthouse and a real all-reduce.
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -17,10 +16,11 @@ from procguard.admin.commands import send_command
 from procguard.admin.query import find
 from procguard.client import Manager
 from procguard.wire.messages import Drain, StopScope
+from tests.harness.waiting import DEADLINE_S, until
 from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse
 
-DEADLINE_S = 60
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 
 def step(manager):
@@ -68,10 +68,7 @@ def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer
                 drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
                 send_command(find(lighthouse.address), drain, DEADLINE_S)
             else:
-                deadline = time.monotonic() + DEADLINE_S
-                while not all(each._round.pending for each in stopper):
-                    assert time.monotonic() < deadline
-                    time.sleep(0.01)
+                until(lambda: all(each._round.pending for each in stopper))
                 for each in stopper:
                     each.request_stop()
             assert list(waiting) == list(run_step_on(stopper)) == [False] * ranks_per_replica

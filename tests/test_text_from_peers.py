@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 
 import pytest
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse
+from tests.harness.waiting import DEADLINE_S
+from tests.lighthouse.running import Lighthouse
 
 TRAINER = """
 import logging, os, numpy
@@ -32,26 +31,14 @@ manager.shutdown()
 
 
 @pytest.mark.slow
-def test_a_trainer_log_escapes_control_characters_and_replaces_invalid_utf8():
+def test_a_trainer_log_escapes_control_characters_and_replaces_invalid_utf8(job):
     """The control character is in a crashed peer's replica ID, and the invalid byte is in a stop reason."""
     with Lighthouse("--port=0", "--log-level=INFO").listening() as lighthouse:
-        environ = {**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"}
-        peer, survivor = (
-            subprocess.Popen(
-                [sys.executable, "-c", TRAINER],
-                cwd=REPOSITORY,
-                env={**environ, "REPLICA_ID": name},
-                stderr=stderr,
-                text=True,
-            )
-            for name, stderr in (("peer\x1b[2J", subprocess.DEVNULL), ("survivor", subprocess.PIPE))
+        job.variables["PROCGUARD_LIGHTHOUSE"] = f"127.0.0.1:{lighthouse.port}"
+        _, survivor = (
+            job.spawn(sys.executable, "-c", TRAINER, REPLICA_ID=name) for name in ("peer\x1b[2J", "survivor")
         )
-        with peer, survivor:
-            try:
-                log = survivor.communicate(timeout=DEADLINE_S)[1]
-            finally:
-                peer.kill()
-                survivor.kill()
+        log = survivor.communicate(DEADLINE_S)[1]
     assert survivor.returncode == 0, log
     assert "peer\\x1b[2J" in log and "\x1b" not in log
     assert "caf?" in log

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S
+
+pytestmark = pytest.mark.integration
 
 for needed in ("torchft", "parameterized"):
     if find_spec(needed) is None:
         why = f"{needed} is not installed: pip install 'procguard[torchft,test]'"
         pytest.skip(why, allow_module_level=True)
-
-DEADLINE_S = 300.0
 
 
 def passed(tmp_path: Path, which: str, *modules: str) -> int:
@@ -34,10 +35,9 @@ def passed(tmp_path: Path, which: str, *modules: str) -> int:
         ],
         check=False,
         cwd=REPOSITORY,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
-        timeout=DEADLINE_S,
+        timeout=LONG_DEADLINE_S,
     )
     assert ran.returncode == 0, ran.stdout[-4000:] + ran.stderr[-2000:]
     found = re.search(r"(\d+) passed", ran.stdout)
@@ -49,15 +49,18 @@ TIMING_SENSITIVE = "upscale or TestLighthouse"
 """Tests that need an idle machine: their lighthouse waits only 0.1 s for a busy replica."""
 
 
+@pytest.mark.chaos
 def test_torchft_manager_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "coordination_test", "manager_integ_test") >= 1 + 7
 
 
 @pytest.mark.chaos
+@pytest.mark.long
 def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "local_sgd_integ_test") >= 16
 
 
 @pytest.mark.chaos
+@pytest.mark.long
 def test_torchft_tests_of_the_lighthouse_and_of_adding_replicas_mid_training_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

@@ -8,31 +8,25 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import subprocess
+import signal
 import sys
 
 import pytest
 
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.job import Job
+from tests.harness.process import REPOSITORY
 
 for module, package in (("torch", "torch"), ("sklearn", "demo")):
     if importlib.util.find_spec(module) is None:  # only the trainers import it
         pytest.skip(f"{module} is not installed: pip install 'procguard[{package}]'", allow_module_level=True)
 
-DEADLINE_S = 180
-
 
 @pytest.mark.chaos  # test_forks.py and test_process_faults.py cover forked children without PyTorch
-def test_survivors_are_notified_of_a_killed_trainer_whose_dataloader_workers_keep_running() -> None:
+def test_survivors_are_notified_of_a_killed_trainer_whose_dataloader_workers_keep_running(tmp_path) -> None:
     """The notification must name SIGKILL as the cause, and not a heartbeat timeout."""
     command = [sys.executable, "-m", "benchmarks.train_loops", "--json", "--variant=workers", "--kills=1"]
-    with subprocess.Popen(
-        command, cwd=REPOSITORY, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as running:
-        try:
-            output, errors = running.communicate(timeout=DEADLINE_S)
-        finally:
-            running.terminate()  # on SIGTERM, the benchmark stops the trainers that it started
+    with Job(tmp_path) as job:
+        output, errors = job.spawn(*command, cwd=REPOSITORY, stop_signal=signal.SIGTERM).communicate()
     report = json.loads(output or "{}")
     (case,) = report["cases"]
     assert (case["n"], case["note"]) == (2, "killed by SIGKILL"), errors

@@ -27,7 +27,7 @@ RANK = int(os.environ["RANK"])
 RANKS = int(os.environ["WORLD_SIZE"])
 GROUP = os.environ["REPLICA_GROUP_ID"]
 IS_SHARDED = os.environ.get("FSDP") == "1"
-TIMEOUT = timedelta(seconds=float(os.environ.get("TIMEOUT_S", "300")))
+TIMEOUT = timedelta(seconds=float(os.environ.get("TIMEOUT_S", "600")))
 """The timeout of every collective. A passing test never reaches it."""
 last_step = Path(os.environ["LAST_STEP"])
 

@@ -23,7 +23,7 @@ from procguard.adapters.accelerate import Accelerator
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.transformers import ProcGuardTrainer
 from tests.adapters.torch.checkpointing.trainer import GLOBAL_BATCH, optimizers, setup
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 STEPS_PER_EPOCH = 5
 

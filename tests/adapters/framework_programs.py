@@ -22,7 +22,7 @@ from tests.adapters import framework_reference, framework_scripts
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import await_file, replica, weights, whole
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 # A replica's two ranks load 4 samples at a time, so a global batch of 12 is split unequally between two
 # replicas.

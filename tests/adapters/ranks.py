@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -11,9 +9,9 @@ from datetime import timedelta
 from typing import Any, Generic, TypeVar
 
 from procguard.adapters.collective.fenced_group import FencedGroup
+from tests.harness.waiting import DEADLINE_S
 
 LONG = timedelta(seconds=60)  # never reached unless the test fails
-DEADLINE_S = 60.0
 
 G = TypeVar("G", bound=FencedGroup[Any])
 
@@ -82,10 +80,3 @@ def assert_works(ranks: GroupRanks[G], groups: list[G]) -> None:
     assert ranks.reduce(groups, buffers) == [True] * len(groups)
     total = sum(range(len(groups) + 1))
     assert all((own[0] == total).all() for own in buffers)
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline, pause = time.monotonic() + DEADLINE_S, threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        pause.wait(0.001)

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 
 from procguard.adapters.collective import RingProcessGroup
-from tests.adapters.ranks import DEADLINE_S, GroupRanks
+from tests.adapters.ranks import GroupRanks
+from tests.harness.waiting import DEADLINE_S
 
 
 class Ranks(GroupRanks[RingProcessGroup]):

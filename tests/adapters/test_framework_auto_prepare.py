@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import runpy
-import subprocess
 import sys
 from importlib.util import find_spec
 from unittest import mock
 
 import pytest
 
-from tests.docs.test_scripts_survive_a_kill import DEADLINE_S, assert_survives, launched
-from tests.lighthouse.running import REPOSITORY, free_ports
+from tests.docs.test_scripts_survive_a_kill import assert_survives, launched
+from tests.harness.job import TORCHRUN, Job
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by the frameworks
 
 COMMON = """
 import os, signal, sys, time
@@ -100,9 +101,8 @@ def run_job(directory, *command, ranks=1):
     import torch
 
     with launched(directory, "--auto-prepare", *command, ranks=ranks) as launcher:
-        code = launcher.wait(3 * DEADLINE_S)
-    log = (directory / "log").read_text()
-    assert code == 0 and (directory / "killed").exists(), log
+        log = launcher.finish()
+    assert (directory / "killed").exists(), log
     assert "nothing to prepare" not in log and "independent" not in log
     for replica in (0, 1):
         weights, expected = (torch.load(directory / f"weights-{each}-0") for each in (replica, "plain"))
@@ -110,6 +110,7 @@ def run_job(directory, *command, ranks=1):
     return log
 
 
+@pytest.mark.sample(1)
 def test_two_replicas_match_one_plain_process_with_twice_the_batch(script, tmp_path, monkeypatch):
     for name, value in {"SAMPLES": "32", "BATCH": "2", "RANKS": "2"}.items():
         monkeypatch.setenv(name, value)
@@ -127,15 +128,14 @@ def test_replicas_match_torchrun_with_a_warm_restart_of_a_module(script, tmp_pat
     """The epochs end with a short batch, in the middle of an accumulation."""
     for name, value in {"SAMPLES": 35, "BATCH": 2, "RANKS": 2 * ranks, "OMP_NUM_THREADS": 1}.items():
         monkeypatch.setenv(name, str(value))
-    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--master-port={free_ports()}"]
-    subprocess.run(
-        [*torchrun, f"--nproc-per-node={2 * ranks}", script], cwd=tmp_path, check=True, timeout=DEADLINE_S
-    )
-    run_job(tmp_path, "--warm-restart", "--log-dir=logs", "-m", "train", ranks=ranks)
+    with Job(tmp_path) as job:
+        options = f"--master-port={reserve_ports()}", f"--nproc-per-node={2 * ranks}"
+        job.launch(script, *options, launcher=TORCHRUN).finish()
+    log = run_job(tmp_path, "--warm-restart", "--log-dir=logs", "-m", "train", ranks=ranks)
     (events,) = tmp_path.glob("logs/*replica1*/events.jsonl")
     assert "warm start" in events.read_text()
     if ranks == 1:  # a framework that reads RANK at import is not preloaded for several ranks
-        assert (tmp_path / "preloaded").exists(), (tmp_path / "log").read_text()
+        assert (tmp_path / "preloaded").exists(), log
 
 
 @pytest.mark.chaos

@@ -28,9 +28,9 @@ from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints, framework_scripts
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import Runs, assert_equals_reference, exported
-from tests.forkserver import ForkServer
+from tests.harness.forkserver import ForkServer
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by the frameworks
 FRAMEWORKS = pytest.mark.parametrize("framework", ["lightning", "transformers", "accelerate"])
 
 
@@ -229,10 +229,11 @@ def test_the_job_is_not_marked_finished_when_lightnings_sigterm_handler_stops_tr
 
 @pytest.fixture(scope="module")
 def forkserver():
-    with closing(ForkServer(framework_checkpoints.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+    with closing(ForkServer(framework_checkpoints.__name__)) as forkserver:
         yield forkserver
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("framework", "options"),
     [("lightning", {"fsdp": True}), ("transformers", {}), ("accelerate", {"fsdp": True})],

@@ -16,7 +16,10 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+]  # raised by the frameworks on import
 
 FRAMEWORKS = ["lightning", "transformers", "accelerate"]
 WITH_INTERNALS = ["lightning", "transformers"]

@@ -12,9 +12,8 @@ from itertools import product
 
 import pytest
 
-from benchmarks.fleet import lighthouse
-from tests.adapters.torch.jobs import Job
-from tests.forkserver import ForkServer
+from tests.adapters.torch.jobs import ForkedReplicas
+from tests.harness.forkserver import ForkServer
 
 for name in ("lightning", "transformers", "accelerate"):
     pytest.importorskip(name)
@@ -25,7 +24,11 @@ import transformers  # noqa: E402
 from tests.adapters import framework_reference  # noqa: E402
 from tests.adapters.torch import reference  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.sample(1),
+]  # raised by the frameworks
 
 TABLE = (
     ("lightning", "transformers", "accelerate"),
@@ -40,16 +43,14 @@ DEFAULT = [
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    forkserver = ForkServer("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
-    with closing(forkserver), lighthouse(*long_timeouts) as address:
-        yield forkserver, address
+def cluster(patient_lighthouse):
+    with closing(ForkServer("tests.adapters.framework_programs")) as forkserver:
+        yield forkserver, patient_lighthouse
 
 
 @pytest.fixture
 def jobs(cluster, tmp_path):
-    jobs = Job(*cluster, tmp_path), Job(*cluster, tmp_path)
+    jobs = ForkedReplicas(*cluster, tmp_path), ForkedReplicas(*cluster, tmp_path)
     yield jobs
     for job in jobs:
         job.kill()
@@ -106,7 +107,7 @@ def test_weights_match_single_process_training_after_a_replica_is_killed_and_aft
     victim = job.start(program, 0, 2, role="victim", **options)
     survivor = job.start(program, 1, 2, role="survivor", **options)
     job.wait(victim[-1:])
-    assert victim[-1].code == -9, job.logs()
+    assert victim[-1].returncode == -9, job.logs()
     job.kill(victim)
     results = job.results(survivor + job.start(program, 0, 2, role="restarted", **options))
 

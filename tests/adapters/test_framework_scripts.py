@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.fleet import lighthouse
-from tests.adapters.torch.jobs import Job
-from tests.forkserver import ForkServer
+from tests.adapters.torch.jobs import ForkedReplicas
+from tests.harness.forkserver import ForkServer
 
 for name in ("lightning", "transformers", "accelerate", "tensorboard"):
     pytest.importorskip(name)
@@ -24,15 +23,17 @@ from tensorboard.backend.event_processing.event_multiplexer import EventMultiple
 
 from tests.adapters import framework_scripts  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.sample(2),
+]  # raised by the frameworks
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    forkserver = ForkServer("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
-    with closing(forkserver), lighthouse(*long_timeouts) as address:
-        yield forkserver, address
+def cluster(patient_lighthouse):
+    with closing(ForkServer("tests.adapters.framework_programs")) as forkserver:
+        yield forkserver, patient_lighthouse
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ def compare(cluster, tmp_path, monkeypatch):
 
     The function returns the result of the run without ProcGuard, and the results of all ranks.
     """
-    job = Job(*cluster, tmp_path)
+    job = ForkedReplicas(*cluster, tmp_path)
 
     def compare(recipe, ranks, use_procguard=True):
         victim, survivor = (
@@ -51,7 +52,7 @@ def compare(cluster, tmp_path, monkeypatch):
         monkeypatch.chdir(tmp_path / "plain")
         plain = getattr(framework_scripts, recipe)(use_procguard=False)
         job.wait(victim[:1])
-        assert victim[0].code == -9, job.logs()
+        assert victim[0].returncode == -9, job.logs()
         job.kill(victim)
         results = job.results(survivor + job.start(recipe, 0, ranks, use_procguard=use_procguard))
         for result in results:

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from tests.client.fakes import DEADLINE_S
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(

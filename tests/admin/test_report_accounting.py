@@ -23,7 +23,7 @@ from tests.lighthouse.scenario import KILLED
 STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.py", line 171, in get\n'
 
 
-class Job(TrainingJob):
+class ReportedJob(TrainingJob):
     def __init__(self, names="abc"):
         super().__init__(names, min_replicas=1)
         self.journal = Journal("first")
@@ -61,7 +61,7 @@ def lost(report):
 
 
 def test_a_clean_run_with_a_declared_pause_loses_nothing():
-    job = Job()
+    job = ReportedJob()
     job.set_phase("abc", Phase.PAUSED)
     job.commit(seconds=30)
     for name in "abc":
@@ -73,7 +73,7 @@ def test_a_clean_run_with_a_declared_pause_loses_nothing():
 @pytest.mark.parametrize("page_max", [2, feed.PAGE_MAX])
 def test_a_lost_node_costs_the_discarded_step_detection_restart_and_healing(monkeypatch, page_max):
     monkeypatch.setattr(feed, "PAGE_MAX", page_max)
-    job = Job()
+    job = ReportedJob()
     job.advance(0.51)
     job.silence("c")
     job.advance(2.99)
@@ -92,7 +92,7 @@ def test_a_lost_node_costs_the_discarded_step_detection_restart_and_healing(monk
 
 
 def test_a_hang_counts_from_the_last_commit_and_never_blames_the_survivor():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.set_phase("a", Phase.COLLECTIVE)
     job.advance(20)
     job.answer_probes(stack=STACK)
@@ -113,7 +113,7 @@ def test_a_hang_counts_from_the_last_commit_and_never_blames_the_survivor():
 
 
 def test_a_survivor_that_then_hangs_itself_is_blamed():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.kill("b")
     job.regroup("a")
     job.advance(30)
@@ -122,7 +122,7 @@ def test_a_survivor_that_then_hangs_itself_is_blamed():
 
 @pytest.mark.parametrize(("waiting", "culprit"), [("ac", "b"), ("", "")])
 def test_a_stall_names_a_replica_only_if_the_others_wait_for_it(waiting, culprit):
-    job = Job()
+    job = ReportedJob()
     job.set_phase(waiting, Phase.COLLECTIVE)
     job.commit(seconds=15)
     report = job.report()
@@ -150,7 +150,7 @@ def check_states(job, sums, *, heals=False, healed_at=None):
     ids=["reported", "healed twice", "no majority", "verification of a heal"],
 )
 def test_each_divergence_is_one_incident_that_costs_nothing(sums, options, expected):
-    job = Job()
+    job = ReportedJob()
     for _ in range(2):
         check_states(job, sums, **options)
     report = job.report()
@@ -159,7 +159,7 @@ def test_each_divergence_is_one_incident_that_costs_nothing(sums, options, expec
 
 
 def test_a_replica_that_diverges_again_after_its_restart_is_reported_again():
-    job = Job()
+    job = ReportedJob()
     check_states(job, (1, 1, 2))
     job.commit()
     job.kill("c")
@@ -171,7 +171,7 @@ def test_a_replica_that_diverges_again_after_its_restart_is_reported_again():
 
 
 def test_the_report_states_that_the_job_continues_with_a_diverged_state():
-    job = Job()
+    job = ReportedJob()
     check_states(job, (1, 1, 2))
     job.kill("a", "b")
     job.advance(1)
@@ -182,7 +182,7 @@ def test_the_report_states_that_the_job_continues_with_a_diverged_state():
 
 
 def test_a_divergence_that_an_earlier_lighthouse_reported_is_not_repeated():
-    job = Job("a")
+    job = ReportedJob("a")
     job.join("b", step=11)
     for name, text, checksum in ("b", OUTVOTED_MARKER, 2), ("a", b"", 1):
         job.request_quorum(
@@ -194,7 +194,7 @@ def test_a_divergence_that_an_earlier_lighthouse_reported_is_not_repeated():
 
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_preempted_replica_departs_once_although_it_saves_while_the_others_train(is_killed):
-    job = Job()
+    job = ReportedJob()
     job.request_quorum("c", committed_in=1, stops=StopScope.GROUP, stop_reason="SIGTERM")
     job.request("a", "b")
     job.await_quorum()
@@ -206,7 +206,7 @@ def test_a_preempted_replica_departs_once_although_it_saves_while_the_others_tra
 
 
 def test_steps_that_a_returning_replica_still_has_are_not_lost():
-    job = Job("ab")
+    job = ReportedJob("ab")
     killed_at = job.now
     job.kill("a", "b")
     job.advance(5)
@@ -224,7 +224,7 @@ def test_steps_that_a_returning_replica_still_has_are_not_lost():
 
 
 def test_a_rollback_includes_the_steps_that_only_an_exit_reported():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.advance(1)
     job.kill("b")
     job.silence("a")
@@ -239,7 +239,7 @@ def test_a_rollback_includes_the_steps_that_only_an_exit_reported():
 
 
 def test_a_rollback_counts_once_for_overlapping_failures():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.kill("a", "b")
     job.advance(5)
     job.join("a", "b", step=7)
@@ -252,7 +252,7 @@ def test_a_rollback_counts_once_for_overlapping_failures():
 
 
 def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
-    job = Job()
+    job = ReportedJob()
     job.report()
     stored = deepcopy(job.journal.record)
     job.silence("a", "b", "c")
@@ -270,7 +270,7 @@ def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
 
 
 def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():
-    job = Job()
+    job = ReportedJob()
     job.kill("c")
     job.regroup("ab")
     job.bring_back("c")
@@ -287,7 +287,7 @@ def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():
 
 @pytest.mark.parametrize("position", range(3))
 def test_a_hang_that_the_launcher_ends_with_sigterm_is_a_failure_whenever_its_note_arrives(position):
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.advance(5)
     noted_at, note = job.now, described(EventKind.NOTE, "b", [], "hung")._replace(seconds=5.0)
     actions = [
@@ -303,7 +303,7 @@ def test_a_hang_that_the_launcher_ends_with_sigterm_is_a_failure_whenever_its_no
 
 
 def test_another_launcher_becomes_the_writer_only_while_the_first_is_silent():
-    job = Job()
+    job = ReportedJob()
     assert job.ask(is_writer=True).writer == job.ask(token="second").writer == "first"
     job.commit(6)
     assert job.ask(token="second").writer == "second"
@@ -311,7 +311,7 @@ def test_another_launcher_becomes_the_writer_only_while_the_first_is_silent():
 
 
 def test_a_new_launcher_does_not_get_the_events_of_an_earlier_launch():
-    job = Job()
+    job = ReportedJob()
     job.kill("a", "b", "c")
     job.advance(2)
     assert (job.ask(uptime_s=1.0).events, bool(job.ask(uptime_s=3.0).events)) == ((), True)
@@ -366,7 +366,7 @@ def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):
 
 
 def test_each_failed_start_counts_once_however_many_witnesses_it_has():
-    job, counts = Job(), []
+    job, counts = ReportedJob(), []
     job.advance(0.1)
     job.kill("c")
     job.regroup("ab")
@@ -378,7 +378,7 @@ def test_each_failed_start_counts_once_however_many_witnesses_it_has():
 
 
 def test_the_live_reports_pause_includes_the_time_to_detect_a_hang():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.advance(8)
     job.kill("b", cause=Cause(CauseKind.STALLED))
     job.regroup("a")
@@ -389,7 +389,7 @@ def test_the_live_reports_pause_includes_the_time_to_detect_a_hang():
 
 @pytest.mark.parametrize("is_preempted", [True, False])
 def test_the_time_until_the_next_launch_has_a_root_cause(is_preempted):
-    job = Job("ab")
+    job = ReportedJob("ab")
     if is_preempted:
         job.kill("a", "b", cause=Cause(CauseKind.LEFT, signal=15))
     job.report()
@@ -407,7 +407,7 @@ def test_a_replica_that_moves_is_recorded_with_its_new_host():
 
 
 def test_a_failure_while_rejoining_has_its_own_cost_and_the_same_root_cause():
-    job = Job()
+    job = ReportedJob()
     for step in (11, 14):
         job.kill("c", cause=Cause(CauseKind.PROCESS_EXIT, text=f"NaN in step {step}"))
         job.advance(2)
@@ -420,7 +420,7 @@ def test_a_failure_while_rejoining_has_its_own_cost_and_the_same_root_cause():
 
 
 def test_a_quarantine_is_a_failure_of_its_host():
-    job = Job()
+    job = ReportedJob()
     job.fail(3, c=ERROR)
     assert job.report().host_failures == [("node-c", 1)]
 
@@ -451,7 +451,7 @@ def test_without_replicas_a_stall_is_lost_but_a_declared_pause_is_not(idle_s, ex
 
 @pytest.mark.parametrize("waiting", ["", "a"])
 def test_a_stall_that_the_user_stops_remains_the_root_cause(waiting):
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.set_phase(waiting, Phase.COLLECTIVE)
     job.advance(30)
     job.kill("a", "b", cause=Cause(CauseKind.LEFT, signal=15))
@@ -469,7 +469,7 @@ def test_hangs_at_one_line_are_one_root_cause():
 
 
 def test_a_replica_that_left_after_an_error_lowers_the_goodput():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.leave("b", 11, LeaveReason.FAILED)
     job.regroup("a")
     job.commit(10)
@@ -477,7 +477,7 @@ def test_a_replica_that_left_after_an_error_lowers_the_goodput():
 
 
 def test_a_replica_that_is_stopped_after_the_job_has_finished_has_not_failed():
-    job = Job("ab")
+    job = ReportedJob("ab")
     job.leave("a", 11, LeaveReason.FINISHED)
     job.leave("b", 11, LeaveReason.FAILED)
     assert job.report().incidents == []

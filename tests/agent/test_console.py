@@ -6,24 +6,25 @@ In the expected text, ``<n>`` is a number, ``<time>`` a duration, ``<host>`` thi
 from __future__ import annotations
 
 import json
-import os
 import re
-import select
 import signal
 import socket
-from contextlib import suppress
+import sys
+from functools import partial
 from pathlib import Path
 
-import psutil
 import pytest
 
 from procguard.agent.command_line import cli
 from procguard.agent.narration.account import Account
 from procguard.cli.stored_report import stored_report
-from tests.agent.conftest import master_port
-from tests.compatibility.conftest import Process
-from tests.compatibility.release import LATEST, REPOSITORY, unpack
-from tests.guard.processes import until
+from tests.compatibility.release import LATEST, unpack
+from tests.harness.job import PROCGUARD_RUN
+from tests.harness.ports import master_port
+from tests.harness.process import send_to_all
+from tests.harness.waiting import DEADLINE_S, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
 
 REPLICA = """\
 import os, time
@@ -83,30 +84,25 @@ REPORT = "<n> % goodput. Report: <*>out/report.html"
 KILL = "os.kill(os.getpid(), 9)"
 
 
-class Job:
-    def __init__(self, launcher, directory):
-        self.launcher, self.directory, self.console = launcher, directory, ""
+class Console:
+    """One node of a job, and its stderr."""
+
+    def __init__(self, job, launcher):
+        self.launcher, self.directory, self.write = launcher, job.directory, job.write
+        self._job = job
 
     def wait_until_ready(self, count):
-        until(lambda: len(list(self.directory.glob("ready-*"))) >= count, "all ranks train")
+        self._job.until(lambda: len(list(self.directory.glob("ready-*"))) >= count, "all ranks train")
         return self
 
-    def write(self, name, text):
-        (self.directory / "partial").write_text(text)
-        (self.directory / "partial").rename(self.directory / name)
-
     def read_until(self, text):
-        while text not in self.console:
-            assert select.select([self.launcher.stderr], [], [], 60)[0], self.console
-            chunk = os.read(self.launcher.stderr.fileno(), 1 << 16)
-            assert chunk, self.console
-            self.console += chunk.decode()
+        self.launcher.expect(re.escape(text), DEADLINE_S)
 
     def finish(self):
         self.write("finish", str(len(list(self.directory.glob("step-*"))) + 10))
 
-    def expect(self, exit_code, *expected):
-        self.console += self.launcher.communicate(timeout=60)[1]
+    def expect(self, exit_code, *expected, edit=str):
+        self.console = edit(self.launcher.communicate(DEADLINE_S)[1])
         print(self.console)
         lines = [line for line in self.console.splitlines() if not line.startswith("  ")]
         assert (self.launcher.returncode, len(lines)) == (exit_code, len(expected))
@@ -116,17 +112,9 @@ class Job:
 
 
 @pytest.fixture
-def start(run, tmp_path):
+def start(job):
     port = f"--master-port={master_port()}"
-    return lambda script, *options, **variables: Job(run(script, port, *options, **variables), tmp_path)
-
-
-def kill_node(job):
-    processes = [launcher := psutil.Process(job.launcher.pid), *launcher.children(recursive=True)]
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
+    return lambda script, *options, **variables: Console(job, job.launch(script, port, *options, **variables))
 
 
 def test_a_clean_run_of_replicas_prints_two_lines_and_leaves_no_temporary_files(start, tmp_path):
@@ -136,6 +124,7 @@ def test_a_clean_run_of_replicas_prints_two_lines_and_leaves_no_temporary_files(
     assert not list(tmp_path.glob("procguard*"))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fault", "options", "what"),
     [
@@ -186,7 +175,7 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
             "Stopped at step <n> after <time>. No failures, <n> % goodput. Received SIGTERM on <host>.<*>",
         )
     else:
-        kill_node(other)
+        other.launcher.lose()
     job.read_until(CONTINUES)
     job.finish()
     what, failures = (
@@ -208,14 +197,10 @@ def test_sigterm_to_every_process_stops_all_nodes_without_further_lines(start):
     options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")
     jobs = [start(script, *options, f"--node-rank={rank}") for rank in range(2)]
     jobs[0].wait_until_ready(4)
-    launchers = [psutil.Process(job.launcher.pid) for job in jobs]
-    for process in [*launchers, *(child for each in launchers for child in each.children(recursive=True))]:
-        with suppress(psutil.NoSuchProcess):
-            process.terminate()
+    send_to_all([process for job in jobs for process in job.launcher.family()], signal.SIGTERM)
+    without_waits = partial(re.sub, r".*Still waiting for local rank.*\n", "")  # on a busy machine
     for job in jobs:
-        job.read_until("Stopped at step")
-        job.console = re.sub(r".*Still waiting for local rank.*\n", "", job.console)  # on a busy machine
-        job.expect(143, "Running <*>", "Stopped at step <n> after <time>. No failures<*>")
+        job.expect(143, "Running <*>", "Stopped at step <n> after <time>. No failures<*>", edit=without_waits)
 
 
 def test_a_long_error_of_all_nodes_appears_once_on_each(start):
@@ -253,27 +238,21 @@ def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     assert job.launcher.communicate(timeout=60)[1].count("Saved in") == 2
 
 
-def test_a_lost_node_is_reported_with_the_lighthouse_of_the_previous_release(start, tmp_path):
+def test_a_lost_node_is_reported_with_the_lighthouse_of_the_previous_release(start, job, tmp_path):
     (source := tmp_path / "release").mkdir()
     command = "-m", "procguard.lighthouse.cli", "--port=0", "--state-dir=state", "--heartbeat-timeout-ms=5000"
-    with Process(unpack(LATEST, source), command, source / "log", {}) as lighthouse:
-        try:
-            address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
-            options = "--replicas=2", "--nnodes=2", "--rdzv-id=job"
-            job, other = (
-                start(REPLICA, *options, f"--node-rank={rank}", PROCGUARD_LIGHTHOUSE=address)
-                for rank in range(2)
-            )
-            job.wait_until_ready(2)
-            until(lambda: len(list(tmp_path.glob("*/trainers-narrate"))) == 2, "the release is recognized")
-            kill_node(other)
-            job.read_until("Peer failure")
-            job.finish()
-            job.read_until("upgrade the lighthouse")
-            assert job.launcher.wait(60) == 0
-            print(job.console, lighthouse.output)
-        finally:
-            lighthouse.kill()
+    lighthouse = job.spawn(sys.executable, *command, cwd=source, PYTHONPATH=unpack(LATEST, source))
+    address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
+    options = "--replicas=2", "--nnodes=2", "--rdzv-id=job"
+    node, other = (
+        start(REPLICA, *options, f"--node-rank={rank}", PROCGUARD_LIGHTHOUSE=address) for rank in range(2)
+    )
+    node.wait_until_ready(2)
+    until(lambda: len(list(tmp_path.glob("*/trainers-narrate"))) == 2, "the release is recognized")
+    other.launcher.lose()
+    node.read_until("Peer failure")
+    node.finish()
+    assert "upgrade the lighthouse" in node.launcher.finish()
 
 
 def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start, tmp_path):
@@ -283,6 +262,7 @@ def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start
     job.finish()
 
 
+@pytest.mark.core
 def test_ctrl_c_before_the_workers_start_prints_the_last_line(monkeypatch, capfd):
     def interrupt(*_):
         Account.current().open("Running")
@@ -330,6 +310,7 @@ def test_a_deliberate_error_does_not_hide_the_crash_of_another_rank(start):
     job.expect(1, FIRST_OF_WORKERS, "UsageError at <*>", crash, "Failed <*>")
 
 
+@pytest.mark.core
 def test_a_clean_run_of_workers_prints_two_lines(start):
     start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
 
@@ -355,35 +336,30 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
     job.expect(0, FIRST_OF_WORKERS, *lines, "step 8: training has caught up after <time>.", last)
 
 
-def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(tmp_path):
-    (tmp_path / "train.py").write_text(WORKER)
-    command = "-m", "procguard.agent", "--standalone", "--progress-timeout=2", "train.py"
-    with Process(REPOSITORY, command, tmp_path / "console", {"TMPDIR": str(tmp_path)}) as launcher:
-        try:
-            launcher.expect("Failed at step 7")
-        finally:
-            launcher.terminate()
-    assert "most recent call first" not in launcher.output
+def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(job, tmp_path):
+    to_file = "sh", "-c", 'exec "$@" >console 2>&1', "sh", *PROCGUARD_RUN
+    job.launch(WORKER, "--standalone", "--progress-timeout=2", launcher=to_file).wait()
+    assert "Failed at step 7" in (console := (tmp_path / "console").read_text())
+    assert "most recent call first" not in console
     assert "train.py" in next(tmp_path.rglob("stacks.txt")).read_text()
 
 
-def test_workers_restart_without_a_lost_node(run, tmp_path):
+def test_workers_restart_without_a_lost_node(job):
     options = ("--nnodes=1:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{master_port()}")
     options += ("--rdzv-id=job", "--rdzv-conf=last_call_timeout=0.1")
     script = WORKER.replace("report_step(7 if is_first else 8)", "")
-    job = Job(run(script, *options), tmp_path).wait_until_ready(1)
-    kill_node(Job(run(script, *options), tmp_path).wait_until_ready(3))
-    job.wait_until_ready(4).finish()
-    job.read_until("Finished")
-    # A slow rendezvous puts the restart on its own line, after a notice of the wait.
-    job.console = re.sub(r"(\n.*Still waiting.*)?\nprocguard-run: Restarting", " Restarting", job.console)
+    node = Console(job, job.launch(script, *options)).wait_until_ready(1)
+    Console(job, job.launch(script, *options)).wait_until_ready(3).launcher.lose()
+    node.wait_until_ready(4).finish()
     restart = "Restarting all workers (not counted toward --max-restarts)."
-    job.expect(
+    node.expect(
         0,
         "Running train.py with 1 worker on <host>.<*>",
         f"<host>-<*> is waiting to join. {restart}",
         f"<host> was lost: <*>. {restart}",
         "Finished in <time>. 1 failure.",
+        # A slow rendezvous puts the restart on its own line, after a notice of the wait.
+        edit=partial(re.sub, r"(\n.*Still waiting.*)?\nprocguard-run: Restarting", " Restarting"),
     )
 
 

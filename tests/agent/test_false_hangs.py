@@ -16,7 +16,9 @@ import pytest
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_monitor import IdleTimeExchange
 from procguard.wire.progress_messages import Report
-from tests.adapters.communication.test_contract import eventually
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
 
 FAKE_COLLECTIVES = """\
 import glob, os, shutil, sys, time
@@ -41,6 +43,7 @@ def test_deleting_the_launchers_temporary_files_causes_no_false_hang_and_a_real_
     assert "it is in <module> (train.py:12)" in errors
 
 
+@pytest.mark.core
 def test_a_hang_is_detected_after_the_worker_replaces_itself_with_os_execv(run):
     program = "import os, sys\nif len(sys.argv) < 2: os.execv(sys.executable, ['python', *sys.argv, 'x'])\n"
     program = program.replace("'python'", "sys.executable") + FAKE_COLLECTIVES + "train(0.5)\ntime.sleep(100)"
@@ -85,7 +88,7 @@ def test_suspending_the_launcher_and_its_workers_for_longer_than_the_timeout_is_
         "pathlib.Path('started').touch()\nfor _ in range(5): time.sleep(0.1)"
     )
     running = run(program, "--progress-timeout=2")
-    assert eventually((tmp_path / "started").exists)
+    until((tmp_path / "started").exists)
     job = [psutil.Process(running.pid), *psutil.Process(running.pid).children(recursive=True)]
     for process in job:
         process.suspend()
@@ -115,6 +118,7 @@ time.sleep(3)
     assert running.returncode == 0, errors
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("report", "is_hung"),
     [

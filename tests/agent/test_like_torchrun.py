@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S
+
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("torch")
 
 SCRIPTS = Path(__file__).parent / "scripts"
-REPOSITORY = Path(__file__).parents[2]
 LAUNCHERS = ("torch.distributed.run", "procguard.agent")
-TIMEOUT_S = 300
 
 
 def run(launcher: str, directory: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -26,21 +29,15 @@ def run(launcher: str, directory: Path, *words: str, **variables: str) -> subpro
         capture_output=True,
         text=True,
         check=False,
-        timeout=TIMEOUT_S,
+        timeout=LONG_DEADLINE_S,
         env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(directory), **variables},
     )
 
 
-@pytest.mark.parametrize("launchers", [LAUNCHERS[1:], pytest.param(LAUNCHERS, marks=pytest.mark.chaos)])
-def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torchrun(
-    launchers: tuple[str, ...], tmp_path: Path
-) -> None:
-    """By default only ``procguard-run`` runs, against fixed expectations.
-
-    The slow case also runs torchrun.
-    """
+@pytest.mark.chaos
+def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torchrun(tmp_path: Path) -> None:
     found = []
-    for launcher in launchers:
+    for launcher in LAUNCHERS:
         path = tmp_path / f"{launcher}.json"
         finished = run(
             launcher, tmp_path, "--nproc-per-node=2", "train_ddp.py", "1", TORCHELASTIC_ERROR_FILE=str(path)
@@ -58,9 +55,8 @@ def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torc
         assert error[:2] == ("ValueError: rank 1 failed on request", 1)
         assert re.search(r'train_ddp\.py", line \d+, in main', error[2])
         found.append((sorted(finished.stdout.splitlines()), error))
-    if launchers == LAUNCHERS:
-        under_torchrun, under_procguard = found
-        assert under_procguard == under_torchrun
+    under_torchrun, under_procguard = found
+    assert under_procguard == under_torchrun
 
 
 def test_a_worker_is_killed_and_reported_as_hung_when_its_torchelastic_file_timer_expires(

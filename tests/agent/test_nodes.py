@@ -9,15 +9,17 @@ means that the job may succeed if it is launched again.
 from __future__ import annotations
 
 import signal
-import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.agent.conftest import Run, first_words, master_port
-from tests.guard.processes import until
-from tests.lighthouse.running import Lighthouse, free_ports
+from tests.agent.conftest import Run, first_words
+from tests.harness.job import Job
+from tests.harness.ports import master_port, reserve_ports
+from tests.harness.process import Subprocess
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
 
 PROGRAM = """\
 import os, sys, time
@@ -36,48 +38,26 @@ while not os.path.exists("end"):
 """
 
 
-@pytest.fixture(scope="module")
-def lighthouse_address() -> Iterator[str]:
-    with Lighthouse("--port=0") as lighthouse:
-        yield lighthouse.listening().address
-
-
-class Job:
+class Agents:
     """The agents of one job. Each worker appends its rank, world size and restart count to a file.
 
     The file is named after the worker's agent.
     """
 
-    def __init__(self, run: Run, directory: Path, *options: str) -> None:
-        self._run, self._directory, self._options = run, directory, options
-        self._agents: list[subprocess.Popen[str]] = []
+    def __init__(self, job: Job, *options: str) -> None:
+        self._job, self.options = job, options
+        self.directory, self.touch = job.directory, job.write
 
-    def agent(self, name: str, *options: str) -> subprocess.Popen[str]:
-        self._agents.append(self._run(PROGRAM, *self._options, *options, arguments=(name,)))
-        return self._agents[-1]
+    def agent(self, name: str, *options: str) -> Subprocess:
+        return self._job.launch(PROGRAM, *self.options, *options, arguments=(name,))
 
     def wait_for_starts(self, name: str, *lines: str) -> None:
         """Wait until the agent's file contains exactly ``lines``, one per worker start."""
-        path = self._directory / name
-
-        def has_lines() -> bool:
-            return path.exists() and path.read_text().splitlines() == list(lines)
-
-        try:
-            until(has_lines, f"{lines} in {name}")
-        except AssertionError as error:
-            errors = [agent.communicate()[1] for agent in self._agents if agent.poll() is not None]
-            raise AssertionError(
-                "\n".join([f"{error}; stderr of the agents that exited:", *errors])
-            ) from None
-
-    def touch(self, name: str) -> None:
-        (self._directory / name).touch()
+        self._job.until(lambda: self._job.lines(name) == list(lines), f"{lines} in {name}")
 
 
-def wait_until_spare(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
+def wait_until_spare(agent: Subprocess) -> Subprocess:
     """Wait until the agent logs that it is a spare, and return it."""
-    assert agent.stderr is not None
     line = agent.stderr.readline()
     assert "Still waiting for a round" in line
     assert "the job is full, so this node is a spare" in line
@@ -85,23 +65,24 @@ def wait_until_spare(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
 
 
 @pytest.fixture
-def job(run: Run, tmp_path: Path, lighthouse_address: str) -> Job:
+def nodes(job: Job, tmp_path: Path, lighthouse_address: str) -> Agents:
     options = (
         f"--rdzv-endpoint={lighthouse_address}",
         f"--rdzv-id={tmp_path.name}",
         "--rdzv-conf=last_call_timeout=1",
     )
-    return Job(run, tmp_path, *options)
+    return Agents(job, *options)
 
 
-def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> None:
-    agents = [job.agent(name, "--nnodes=2", "--max-restarts=1", f"--node-rank={name}") for name in "01"]
+@pytest.mark.core
+def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(nodes: Agents) -> None:
+    agents = [nodes.agent(name, "--nnodes=2", "--max-restarts=1", f"--node-rank={name}") for name in "01"]
     for name in "01":
-        job.wait_for_starts(name, f"{name} 2 0")
-    job.touch("1.fail0")
+        nodes.wait_for_starts(name, f"{name} 2 0")
+    nodes.touch("1.fail0")
     for name in "01":
-        job.wait_for_starts(name, f"{name} 2 0", f"{name} 2 1")
-    job.touch("0.fail1")
+        nodes.wait_for_starts(name, f"{name} 2 0", f"{name} 2 1")
+    nodes.touch("0.fail1")
     errors = [agent.communicate()[1] for agent in agents]
     assert agents[0].returncode == 5
     assert "First observed failure on rank 0" in errors[0]
@@ -110,57 +91,59 @@ def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> No
     assert "reached: workers failed on" in errors[1]
 
 
-def test_workers_restart_with_the_new_world_size_when_a_node_joins_and_when_it_is_killed(job: Job) -> None:
+def test_workers_restart_with_the_new_world_size_when_a_node_joins_and_when_it_is_killed(
+    nodes: Agents,
+) -> None:
     """Neither restart counts toward ``--max-restarts``, and the job succeeds."""
-    first = job.agent("a", "--nnodes=1:2")
-    job.wait_for_starts("a", "0 1 0")
-    second = job.agent("b", "--nnodes=1:2")
-    job.wait_for_starts("a", "0 1 0", "0 2 0")
-    job.wait_for_starts("b", "1 2 0")
+    first = nodes.agent("a", "--nnodes=1:2")
+    nodes.wait_for_starts("a", "0 1 0")
+    second = nodes.agent("b", "--nnodes=1:2")
+    nodes.wait_for_starts("a", "0 1 0", "0 2 0")
+    nodes.wait_for_starts("b", "1 2 0")
     second.kill()
-    job.wait_for_starts("a", "0 1 0", "0 2 0", "0 1 0")
-    job.touch("end")
+    nodes.wait_for_starts("a", "0 1 0", "0 2 0", "0 1 0")
+    nodes.touch("end")
     _, errors = first.communicate()
     assert first.returncode == 0, errors
     assert errors.count("Restarting all workers (not counted toward --max-restarts)") == 2
 
 
-def test_a_node_leaves_on_sigterm_and_the_job_continues(job: Job) -> None:
-    first, second = (job.agent(name, "--nnodes=1:2") for name in "ab")
+def test_a_node_leaves_on_sigterm_and_the_job_continues(nodes: Agents) -> None:
+    first, second = (nodes.agent(name, "--nnodes=1:2") for name in "ab")
     until(
-        lambda: job._directory.joinpath("b").exists() and job._directory.joinpath("a").exists(),
+        lambda: nodes.directory.joinpath("b").exists() and nodes.directory.joinpath("a").exists(),
         "both nodes start",
     )
     second.send_signal(signal.SIGTERM)
     second.communicate()
     assert second.returncode == 128 + signal.SIGTERM
-    until(lambda: (job._directory / "a").read_text().endswith("0 1 0\n"), "a round with one node")
-    job.touch("end")
+    until(lambda: (nodes.directory / "a").read_text().endswith("0 1 0\n"), "a round with one node")
+    nodes.touch("end")
     first.communicate()
     assert first.returncode == 0
 
 
-def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_node(job: Job) -> None:
+def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_node(nodes: Agents) -> None:
     """A worker exits with code 94 to report that it cannot run on its node."""
-    first = job.agent("a", "--nnodes=1")
-    job.wait_for_starts("a", "0 1 0")
-    spares = {name: job.agent(name, "--nnodes=1") for name in "bcde"}
+    first = nodes.agent("a", "--nnodes=1")
+    nodes.wait_for_starts("a", "0 1 0")
+    spares = {name: nodes.agent(name, "--nnodes=1") for name in "bcde"}
     for spare in spares.values():
         wait_until_spare(spare)
     first.kill()
 
     def started_spares() -> set[str]:
-        return {name for name in spares if (job._directory / name).exists()}
+        return {name for name in spares if (nodes.directory / name).exists()}
 
     until(lambda: len(started_spares()) == 1, "a spare starts")
     (unfit,) = started_spares()
-    job.touch(f"{unfit}.unfit")
+    nodes.touch(f"{unfit}.unfit")
     until(lambda: len(started_spares()) == 2, "a second spare starts")
     terminated = spares.pop((set(spares) - started_spares()).pop())
     terminated.send_signal(signal.SIGTERM)
     terminated.communicate()
     assert terminated.returncode == 128 + signal.SIGTERM, "a spare also exits on SIGTERM"
-    job.touch("end")
+    nodes.touch("end")
     _, errors = spares.pop(unfit).communicate()
     assert "exit code 94 (cannot run on this node)" in errors
     for spare in spares.values():
@@ -169,57 +152,51 @@ def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_no
         assert first_words(errors) in ([], ["Running", "Finished"])
 
 
-def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(
-    run: Run, tmp_path: Path
-) -> None:
+def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(job: Job) -> None:
     port = master_port()
-    job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
+    nodes = Agents(job, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     # The nodes run one command. With different arguments and no job ID, they would warn of a possible mix-up.
-    agents = [run(PROGRAM, *job._options, f"--node-rank={rank}", NODE_NAME=rank) for rank in "10"]
+    agents = [job.launch(PROGRAM, *nodes.options, f"--node-rank={rank}", NODE_NAME=rank) for rank in "10"]
     for name in "01":
-        job.wait_for_starts(name, f"{name} 2 0")
-    job.touch("end")
+        nodes.wait_for_starts(name, f"{name} 2 0")
+    nodes.touch("end")
     of_node_1, of_node_0 = (agent.communicate()[1] for agent in agents)
     assert first_words(of_node_0) == first_words(of_node_1) == ["Running", "Finished"]
     assert "The job depends on this node" in of_node_0
     assert [agent.returncode for agent in agents] == [0, 0]
 
 
-def test_node_1_exits_with_the_retry_code_when_node_0_and_its_lighthouse_are_stopped(
-    run: Run, tmp_path: Path
-) -> None:
+def test_node_1_exits_with_the_retry_code_when_node_0_and_its_lighthouse_are_stopped(job: Job) -> None:
     port = master_port()
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
-    job = Job(run, tmp_path, *options, "--rdzv-conf=connect_timeout=5")
-    first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
-    job.wait_for_starts("1", "1 2 0")
+    nodes = Agents(job, *options, "--rdzv-conf=connect_timeout=5")
+    first, second = (nodes.agent(name, f"--node-rank={name}") for name in "01")
+    nodes.wait_for_starts("1", "1 2 0")
     first.send_signal(signal.SIGINT)
     _, errors = second.communicate()
     assert second.returncode == 200
     assert f"127.0.0.1:{port + 10}" in errors
 
 
-def test_a_finished_node_exits_with_the_retry_code_if_node_0_and_its_lighthouse_are_killed(
-    run: Run, tmp_path: Path
-) -> None:
+def test_a_finished_node_exits_with_the_retry_code_if_node_0_and_its_lighthouse_are_killed(job: Job) -> None:
     """Node 1's worker succeeds, but node 0, which hosts the lighthouse, is killed before it finishes."""
     options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
-    job = Job(run, tmp_path, *options)
-    job.touch("1.done")
-    first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
-    job.wait_for_starts("1", "1 2 0")
+    nodes = Agents(job, *options)
+    nodes.touch("1.done")
+    first, second = (nodes.agent(name, f"--node-rank={name}") for name in "01")
+    nodes.wait_for_starts("1", "1 2 0")
     first.kill()
     second.communicate()
     assert second.returncode == 200
 
 
-def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(run: Run, tmp_path: Path) -> None:
-    port, job = master_port(), Job(run, tmp_path, "--nnodes=2")
+def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(job: Job) -> None:
+    port, nodes = master_port(), Agents(job, "--nnodes=2")
     places = [(each, rank) for each in (port, port + 1) for rank in (0, 1)]
-    agents = [job.agent(f"{p}-{rank}", f"--master-port={p}", f"--node-rank={rank}") for p, rank in places]
+    agents = [nodes.agent(f"{p}-{rank}", f"--master-port={p}", f"--node-rank={rank}") for p, rank in places]
     for each, rank in places:
-        job.wait_for_starts(f"{each}-{rank}", f"{rank} 2 0")
-    job.touch("end")
+        nodes.wait_for_starts(f"{each}-{rank}", f"{rank} 2 0")
+    nodes.touch("end")
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
@@ -244,7 +221,7 @@ def test_an_agent_exits_with_the_retry_code_if_no_peer_joins_or_the_lighthouse_i
     )
     assert "'alone' timed out" in alone.communicate()[1]
     assert alone.returncode == 200
-    port = free_ports()
+    port = reserve_ports()
     lost = run(
         PROGRAM, f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=lost", "--rdzv-conf=connect_timeout=0.5"
     )

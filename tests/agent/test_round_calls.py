@@ -13,8 +13,7 @@ from procguard.agent.readiness import Readiness
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.client.rendezvous.rounds import Round
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 
 class CanceledDuringJoin(StandaloneRendezvous):

@@ -14,7 +14,10 @@ from pathlib import Path
 import pytest
 
 from tests.agent.conftest import Run, first_words
-from tests.guard.processes import lives, pids_in, until
+from tests.guard.processes import lives, pids_in
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
 
 PRINT_RANKS = """\
 import json, os, sys
@@ -49,6 +52,7 @@ print("finished", flush=True)
 """
 
 
+@pytest.mark.core
 def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Path) -> None:
     running = run(PRINT_RANKS, "--nproc-per-node", "2", arguments=("--tee", "-h", "$HOME ${local_rank}"))
     output, errors = running.communicate()
@@ -56,9 +60,12 @@ def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Pa
         [str(rank), "2", ["--tee", "-h", f"$HOME {rank}"]] for rank in range(2)
     ]
     assert (running.returncode, first_words(errors)) == (0, ["Running", "Finished"])
-    assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "a successful run leaves no files"
+    assert {path.name for path in tmp_path.iterdir()} == {"train.py", running.log.name}, (
+        "a successful run leaves no files"
+    )
 
 
+@pytest.mark.core
 def test_a_worker_failure_restarts_all_workers_and_each_attempt_keeps_its_own_logs(
     run: Run, tmp_path: Path
 ) -> None:
@@ -116,7 +123,6 @@ while not os.path.exists("ignoring"):
 os._exit(3)
 """
     running = run(program, "--nproc-per-node=2", "--shutdown-timeout=60")
-    assert running.stderr is not None
     assert "Running" in running.stderr.readline()
     line = running.stderr.readline()
     assert "Still waiting for local rank 0 to exit (local rank 1: exit code 3); sending SIGKILL in 5" in line
@@ -138,6 +144,7 @@ def test_a_worker_exit_status_becomes_the_agent_exit_code(run: Run, program: str
     assert running.returncode == status
 
 
+@pytest.mark.core
 def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_path: Path) -> None:
     running = run(WAIT_WITH_CHILD, "--nproc-per-node=2")
     pids = pids_in(tmp_path / "pids", 4)
@@ -165,7 +172,6 @@ def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Pa
     first.kill()
     first.wait()
     second = run(WAIT_WITH_CHILD, *options)
-    assert second.stderr is not None
     assert "Adopted 2 workers" in second.stderr.readline()
     assert "Running" in second.stderr.readline()
     (tmp_path / "go").touch()

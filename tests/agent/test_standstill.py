@@ -16,7 +16,7 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.worker_monitor import IDLE_REPORT, IdleTimeExchange
 from procguard.wire.progress_messages import Report
-from tests.agent.conftest import REPOSITORY
+from tests.harness.process import REPOSITORY
 
 
 class Node:

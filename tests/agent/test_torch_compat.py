@@ -22,8 +22,10 @@ from torch.distributed.launcher.api import LaunchConfig
 from procguard import agent
 from procguard.agent.endpoints import RendezvousOptions
 from procguard.agent.torch_compat import plugins, rendezvous
-from tests.agent.conftest import REPOSITORY
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 
 def config(tmp_path, **options):
@@ -45,6 +47,7 @@ def test_a_worker_failure_raises_the_child_failed_error_of_torch(tmp_path):
     assert [path.read_text() for path in tmp_path.glob("*/attempt_0/0/stdout.log")] == ["hi\n"]
 
 
+@pytest.mark.core
 def test_the_default_logs_specs_plugin_builds_torch_default_logs_specs_with_the_given_options(tmp_path):
     options = agent.DefaultLogsSpecs(str(tmp_path), agent.Std.OUT, {1: agent.Std.ERR})
     assert plugins.logs_specs("default", options) == DefaultLogsSpecs(str(tmp_path), Std.OUT, {1: Std.ERR})
@@ -73,7 +76,7 @@ def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
 def handlers(backend):
     """Return torch rendezvous handlers for the two nodes of one job."""
     job = RendezvousOptions(
-        "job", (2, 2), 1, 0, f"127.0.0.1:{free_ports()}", local_addr="127.0.0.1", backend=backend
+        "job", (2, 2), 1, 0, f"127.0.0.1:{reserve_ports()}", local_addr="127.0.0.1", backend=backend
     )
     settings = {"timeout": 60, "join_timeout": 60}
     return [plugins.rendezvous_backend(job._replace(conf={"rank": rank, **settings})) for rank in (0, 1)]
@@ -100,6 +103,7 @@ def test_with_torch_rendezvous_a_worker_failure_restarts_all_nodes_if_allowed_or
     assert sorted(path.name for path in tmp_path.glob("1-*")) == ["1-0-3", "1-1-3", "1-2-3"] * max_restarts
 
 
+@pytest.mark.core
 def test_with_torch_rendezvous_a_finished_node_detects_a_lost_peer_by_its_missing_heartbeat(monkeypatch):
     """The finished node stops waiting for its peer, and reports the attempt as canceled."""
     monkeypatch.setattr(rendezvous, "KEEP_ALIVE_S", 0.3)

@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.conftest import REPOSITORY, master_port
+from tests.harness.ports import master_port
+from tests.harness.process import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("torch")
 
@@ -75,7 +78,7 @@ FAILING = [
     "--rdzv-backend missing --rdzv-endpoint localhost:{port} train.py",
     f"{C10D} localhost:port train.py",
 ]
-SLOW = [
+MORE = [
     "--run-path train.py a",
     "--nnodes=1 --rdzv_id=job --rdzv_endpoint=127.0.0.2:{port} train.py",
     "--nnodes=2 --nproc_per_node 2 --node_rank {rank} --master_addr 127.0.0.2 --master_port {port} train.py",
@@ -89,7 +92,7 @@ LINES = [
     *SINGLE_NODE,
     *FAILING,
     f"--nnodes=2 --node_rank 0 --rdzv_id job {C10D} 127.0.0.1:{{port}} train.py",
-    *(pytest.param(line, marks=pytest.mark.chaos) for line in SLOW),
+    *MORE,
 ]
 
 
@@ -129,6 +132,7 @@ def observe(fork_server, launcher, line, directory):
     return read("console1-*"), logs, len(set(read("masters")))
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("line", LINES)
 def test_a_command_line_gives_the_same_worker_environment_and_logs_as_under_torchrun(
     fork_server, line, tmp_path

@@ -136,6 +136,7 @@ def test_the_health_port_closes_connections_beyond_its_connection_limit(
     health.close()
 
 
+@pytest.mark.slow
 def test_an_expired_timer_kills_the_worker_and_restarts_all_workers(run: Run, tmp_path: Path) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=1", "--log-dir=logs")
     running = run(HANG, *options, TORCHELASTIC_ENABLE_FILE_TIMER="1")
@@ -153,6 +154,7 @@ def test_an_expired_timer_kills_the_worker_and_restarts_all_workers(run: Run, tm
     assert list(tmp_path.glob("logs/*/attempt_0/1/stacks.txt"))
 
 
+@pytest.mark.slow
 def test_with_no_restarts_left_the_failure_report_names_the_rank_whose_timer_expired(run: Run) -> None:
     running = run(HANG, "--nproc-per-node=2", TORCHELASTIC_ENABLE_FILE_TIMER="1")
     _, errors = running.communicate()

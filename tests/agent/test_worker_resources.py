@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.guard.processes import until
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 SEGMENT = """\
 import os, signal, sys, time
@@ -57,6 +59,7 @@ def shm_path():
     path.unlink(missing_ok=True)
 
 
+@pytest.mark.core
 def test_a_restarted_worker_can_recreate_the_shared_memory_of_a_killed_worker(run, shm_path):
     job = run(SEGMENT, "--max-restarts=2", arguments=(shm_path.name, "crash"))
     assert job.communicate(timeout=60)[0].count("created") == 3
@@ -87,7 +90,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 def test_the_default_store_outlives_rank_0_and_starts_empty_after_each_reinit_or_restart(run):
     pytest.importorskip("torch")
-    options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={free_ports()}"
+    options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={reserve_ports()}"
     job = run(STORE, *options, GLOO_SOCKET_IFNAME="lo")
     output, errors = job.communicate(timeout=120)
     assert (job.returncode, output) == (0, "the store answers 1\n" * 2), errors
@@ -111,7 +114,7 @@ assert store.get(str(1 - rank)) == b"set"
 dist.barrier()
 dist.destroy_process_group()
 """
-    options = "--nproc-per-node=2", f"--master-port={free_ports()}"
+    options = "--nproc-per-node=2", f"--master-port={reserve_ports()}"
     job = run(script, *options, arguments=(order,), GLOO_SOCKET_IFNAME="lo")
     errors = job.communicate(timeout=120)[1]
     assert job.returncode == 0, errors

@@ -5,33 +5,23 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-REPOSITORY = Path(__file__).parent.parent.parent
-DEADLINE_S = 300
-"""The deadline for a run that takes seconds on an idle machine."""
+from tests.harness.process import REPOSITORY, Subprocess
 
 
 def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
     """Run the benchmark, check its cases for consistency, and return its JSON report."""
-    process = subprocess.Popen(
-        [sys.executable, "-m", f"benchmarks.{benchmark}", "--json", *flags],
-        cwd=REPOSITORY,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
+    command = sys.executable, "-m", f"benchmarks.{benchmark}", "--json", *flags
+    process = Subprocess(command, cwd=REPOSITORY, start_new_session=True)
     try:
-        stdout, stderr = process.communicate(timeout=DEADLINE_S)
+        stdout, stderr = process.communicate()
     finally:
         with suppress(ProcessLookupError):  # after a timeout, also kill the benchmark's children
             os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+        process.close()
     assert process.returncode == 0, stderr
     report: dict[str, Any] = json.loads(stdout)
     assert report["benchmark"] == benchmark

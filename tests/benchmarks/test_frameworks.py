@@ -6,7 +6,10 @@ import pytest
 
 from tests.benchmarks.running import cases, report_of
 
-pytestmark = pytest.mark.chaos  # slow: starts four processes that import Lightning or Transformers
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.chaos,
+]  # slow: starts four processes that import Lightning or Transformers
 
 
 @pytest.mark.parametrize("framework", ["lightning", "transformers"])

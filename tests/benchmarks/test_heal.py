@@ -7,6 +7,8 @@ import pytest
 from benchmarks.heal import checksum, state_of
 from tests.benchmarks.running import cases, report_of
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_small_run_reports_transfer_throughput_and_the_peak_memory_of_sender_and_receiver() -> None:
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=numpy")
@@ -31,6 +33,7 @@ def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procgu
     assert "healing throughput relative to torchft" in {target["name"] for target in report["targets"]}
 
 
+@pytest.mark.core
 def test_the_checksum_is_equal_for_identical_states_and_changes_when_one_weight_changes() -> None:
     state = state_of(1 << 20)
     before = checksum(state)

@@ -6,11 +6,14 @@ import pytest
 
 from tests.benchmarks.running import cases, report_of
 
+pytestmark = pytest.mark.slow
+
 NORMAL_LOAD_CASES = ("floor: bare ROUTER", "10 Hz")
 LOADS = ("% of a core", "CPU us/beat", "MiB RSS")
 SMALL = ("--rounds=1", "--beats=2000", "--members=10", "--turns=1", "--windows=1", "--window=0.2", "--fresh")
 
 
+@pytest.mark.chaos
 def test_a_small_run_reports_heartbeat_throughput_connection_rate_cpu_and_memory() -> None:
     report = report_of("ingest", *SMALL, "--alone", "--keys", "--knocks=3")
     assert cases(report) == {

@@ -39,7 +39,13 @@ def test_the_page_template_has_a_placeholder_for_every_benchmark_in_the_suite() 
     assert [one.name for one in SUITE if "{{" + one.name + "}}" not in template] == []
 
 
-@pytest.mark.parametrize("benchmark", SUITE, ids=lambda benchmark: benchmark.name)
+@pytest.mark.parametrize(
+    "benchmark",
+    [
+        pytest.param(each, id=each.name, marks=[pytest.mark.integration] * (each.name == "streaming"))
+        for each in SUITE
+    ],
+)
 def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark: Benchmark) -> None:
     command = import_module(f"benchmarks.{benchmark.name}").main
     for flags in benchmark.flags:

@@ -7,6 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_a_short_run_under_cpu_load_reports_no_healthy_replica_as_failed() -> None:
     report = report_of("soak", "--seconds=1", "--members=2", "--per-core=1")

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.benchmarks.running import cases, report_of
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_small_run_reports_the_duration_of_the_state_check_and_of_a_baseline() -> None:

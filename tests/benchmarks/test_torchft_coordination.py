@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from benchmarks.fleet import HelperProcesses
 from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, rate_per_s, torchft_lighthouse
+from tests.harness.waiting import until
 
-DEADLINE_S = 60.0
+pytestmark = pytest.mark.integration
 
 
 def test_the_heartbeat_rate_is_estimated_from_the_time_since_the_last_heartbeat_of_each_client() -> None:
@@ -23,7 +22,6 @@ def test_the_torchft_lighthouse_receives_heartbeats_from_all_ten_started_clients
         assert helpers.start("benchmarks.torchft_coordination", "beat", running.address, "10").receive() == {
             "ready": 10
         }
-        deadline = time.monotonic() + DEADLINE_S
-        while (beats := heartbeat_stats(running.address)).members < 10:
-            assert time.monotonic() < deadline
+        until(lambda: heartbeat_stats(running.address).members >= 10)
+        beats = heartbeat_stats(running.address)
         assert beats.per_s > 0

@@ -26,7 +26,8 @@ from typing import NamedTuple
 import click
 
 from procguard.adapters import MockCommunicationAdapter
-from tests.cli.guards import Guard, environ_of, lines, python, worker
+from tests.cli.guards import Guard, environ_of, python, worker
+from tests.harness.waiting import lines
 
 TASKS = {"a": ["t0", "t1"], "b": ["t2"], "c": ["t3", "t4"]}
 STOP_S = 0.15

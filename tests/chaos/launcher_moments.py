@@ -35,8 +35,11 @@ from typing import Any, NamedTuple
 import click
 
 from tests.chaos.faulty_proxy import Fault, FaultyProxy
-from tests.cli.guards import MARK, REPOSITORY, Guard, lines
-from tests.lighthouse.running import free_ports
+from tests.cli.guards import Guard
+from tests.guard.processes import MARK
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import lines
 
 WORKER = "far"
 HEARTBEAT_TIMEOUT_S = 1.5
@@ -124,7 +127,7 @@ class Deployment:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.port = free_ports()
+        self.port = reserve_ports()
         self.guard = Guard(
             directory / "manager",
             [],

@@ -26,7 +26,8 @@ import click
 
 from procguard.errors import ProcGuardError
 from tests.chaos.guard_moments import WORKER_SCRIPT
-from tests.cli.guards import Guard, environ_of, lines, python, worker
+from tests.cli.guards import Guard, environ_of, python, worker
+from tests.harness.waiting import lines
 
 STOP_S = 0.1
 OVERSHOOT = 1.1

@@ -22,12 +22,21 @@ from typing import Any
 
 import pytest
 
-from tests.forkserver import Child, ForkServer
+from tests.harness.forkserver import ForkServer
+from tests.harness.job import Job
+from tests.harness.process import Process
+from tests.harness.seeds import SEED
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.long]
 
-SEED = int(os.environ.get("CHAOS_SEED", "16"))
+SCRIPT = "import sys; from tests.chaos.framework_replica import main; main(sys.argv[1])"
+"""Imports the module after the fork, because it reads environment variables on import."""
+PRELOADED = {
+    "loop": ["procguard.adapters.torch"],
+    "lightning": ["procguard.adapters.lightning"],
+    "transformers": ["procguard.adapters.transformers", "transformers.models.gpt2.modeling_gpt2"],
+}
 REPLICAS, FAULTS = 3, 20
 FAULT_SIGNALS = [signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM]
 """SIGTERM is a preemption signal, after which a replica leaves gracefully."""
@@ -37,75 +46,59 @@ STOPPED_S = 2.0
 STEP_S = 0.1
 STEPS_AFTERWARDS = 50
 UNDISTURBED_SEEDS = (1, 2, 3)
-DEADLINE_S = 900
 
 EventsByReplica = dict[str, list[dict[str, Any]]]
 
 
-class Replica(Child):
-    """A replica process and the read position in its log."""
-
-    def __init__(self, log: Path) -> None:
-        super().__init__(log)
-        self._read_bytes = 0
-
-    def new_events(self) -> Iterator[dict[str, Any]]:
-        """Yield the events printed since the last call."""
-        if not self.log.exists():
-            return
-        with self.log.open("rb") as log:
-            log.seek(self._read_bytes)
-            new = log.read()
-        whole, end, _ = new.rpartition(b"\n")
-        self._read_bytes += len(whole + end)
-        for line in whole.splitlines():
-            if line.startswith(b'{"event"'):
-                yield json.loads(line)
-
-
-class Job:
+class Replicas(Job):
     """Replicas by name, and the events of all processes that ran under each name."""
+
+    deadline_s = 900
 
     def __init__(self, framework: str, directory: Path, lighthouse: Lighthouse, **variables: object) -> None:
         directory.mkdir(exist_ok=True)
-        self._framework, self._directory = framework, directory
-        self._environ = {
-            "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}",
-            "PROCGUARD_CHECK_STATE_EVERY": "50",
-            "FOLDER": str(directory),
-            **{name: str(value) for name, value in variables.items()},
-        }
-        self._forkserver = ForkServer(
-            "tests.chaos.framework_forkserver", framework, environ={"OMP_NUM_THREADS": "1"}
+        address = f"127.0.0.1:{lighthouse.port}"
+        super().__init__(
+            directory,
+            PROCGUARD_LIGHTHOUSE=address,
+            PROCGUARD_CHECK_STATE_EVERY=50,
+            FOLDER=directory,
+            **variables,
         )
-        self._started = 0
+        self._framework = framework
+        self.write("replica.py", SCRIPT)
+        self._forkserver = ForkServer(
+            "tests.harness.script_forkserver", "torch._dynamo", *PRELOADED[framework]
+        )
+        self._collected: dict[str, int] = {}
         self.history: EventsByReplica = defaultdict(list)
         self.last_step_at: dict[str, float] = {}
-        self.running: dict[str, Replica] = {}
+        self.running: dict[str, Process] = {}
 
     def start(self, name: str) -> None:
-        self._started += 1
-        replica = self.running[name] = Replica(self._directory / f"{self._started:03d}-{name}.log")
-        self._forkserver.start(replica, [self._framework], {**self._environ, "REPLICA_GROUP_ID": name})
+        self.running[name] = self.fork(
+            self._forkserver, self.directory, "replica.py", self._framework, REPLICA_GROUP_ID=name
+        )
+        self._collected[name] = 0
 
     def collect(self, name: str) -> None:
-        for event in self.running[name].new_events():
+        for event in self.running[name].events[self._collected[name] :]:
+            self._collected[name] += 1
             self.history[name].append(event)
             if event["event"] == "step":
                 self.last_step_at[name] = time.monotonic()
 
     def listen(self, seconds: float) -> None:
         end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            for name in self.running:
-                self.collect(name)
-            time.sleep(0.05)
+        self.until(lambda: time.monotonic() > end)
 
     def until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline, self.tail()
-            self.listen(0.1)
+        def look() -> bool:
+            for name in self.running:
+                self.collect(name)
+            return condition()
+
+        super().until(look)
 
     def present(self) -> list[str]:
         """Return the replicas that took a step recently."""
@@ -119,7 +112,7 @@ class Job:
         self.until(lambda: len(self.present()) >= count)
 
     def until_exited(self, *names: str) -> None:
-        self.until(lambda: all(self.running[name].code is not None for name in names))
+        self.until(lambda: all(self.running[name].returncode is not None for name in names))
         for name in names:
             self.collect(name)
 
@@ -137,20 +130,13 @@ class Job:
     def last_step(self) -> int:
         return max((event["step"] for event in steps(self.history)), default=0)
 
-    def tail(self) -> str:
-        """Return the last log lines of each replica, excluding events."""
-        logs = [replica.log.read_text().splitlines() for replica in self.running.values()]
-        return "\n".join(line for log in logs for line in [x for x in log if x and x[0] != "{"][-15:])
-
     def divergence_warnings(self) -> list[str]:
         """Return the log lines that report diverged state."""
-        logs = [log.read_text(errors="replace").splitlines() for log in self._directory.glob("*.log")]
+        logs = [log.read_text(errors="replace").splitlines() for log in self.directory.glob("*.log")]
         return [line for log in logs for line in log if "have diverged" in line]
 
-    def __enter__(self) -> Job:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
+    def close(self) -> None:
+        super().close()
         self._forkserver.close()
 
 
@@ -165,10 +151,9 @@ def test_repeated_faults_do_not_affect_weight_consistency_sample_coverage_checkp
     package = "torch" if framework == "loop" else framework
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
-    print(f"CHAOS_SEED={SEED} make chaos")
     with (
         Lighthouse("--port=0").listening() as lighthouse,
-        Job(framework, tmp_path / "faulty", lighthouse, SEED=0, STEP_S=STEP_S) as job,
+        Replicas(framework, tmp_path / "faulty", lighthouse, SEED=0, STEP_S=STEP_S) as job,
     ):
         inject_faults(job, Random(SEED))
         assert job.divergence_warnings() == []
@@ -178,7 +163,7 @@ def test_repeated_faults_do_not_affect_weight_consistency_sample_coverage_checkp
     check_losses(framework, tmp_path, job.history)
 
 
-def inject_faults(job: Job, random: Random) -> None:
+def inject_faults(job: Replicas, random: Random) -> None:
     for name in map(str, range(REPLICAS)):
         job.start(name)
     job.until_present(job.running)
@@ -192,7 +177,9 @@ def inject_faults(job: Job, random: Random) -> None:
         for name in others:
             job.last_step_at.pop(name, None)
         job.until_present(others)  # the other replicas must keep training
-        assert all(job.running[name] is replica and replica.code is None for name, replica in others.items())
+        assert all(
+            job.running[name] is replica and replica.returncode is None for name, replica in others.items()
+        )
     job.until_present(job.running)
     end = job.last_step() + STEPS_AFTERWARDS
     job.until(lambda: job.last_step() >= end)
@@ -246,11 +233,11 @@ def check_checkpoints(framework: str, directory: Path, history: EventsByReplica)
     last = max(found)
     with (
         Lighthouse("--port=0").listening() as lighthouse,
-        Job(framework, directory / "resumed", lighthouse, RESUME=found[last], STEPS=last + 2) as job,
+        Replicas(framework, directory / "resumed", lighthouse, RESUME=found[last], STEPS=last + 2) as job,
     ):
         job.start("0")
         job.until_exited("0")
-        assert job.running["0"].code == 0, job.tail()
+        assert job.running["0"].returncode == 0, job.logs()
     begin, *events = job.history["0"]
     assert begin["step"] == last
     assert begin["weights"] in {event["weights"] for event in steps(history) if event["step"] == last}
@@ -291,12 +278,12 @@ def check_losses(framework: str, directory: Path, history: EventsByReplica) -> N
     for seed in UNDISTURBED_SEEDS:
         with (
             Lighthouse("--port=0", f"--min-replicas={REPLICAS}").listening() as lighthouse,
-            Job(framework, directory / str(seed), lighthouse, SEED=seed, STEPS=as_many) as job,
+            Replicas(framework, directory / str(seed), lighthouse, SEED=seed, STEPS=as_many) as job,
         ):
             for name in map(str, range(REPLICAS)):
                 job.start(name)
             job.until_exited(*job.running)
-            assert [replica.code for replica in job.running.values()] == [0] * REPLICAS, job.tail()
+            assert [replica.returncode for replica in job.running.values()] == [0] * REPLICAS, job.logs()
         undisturbed.append(losses(job.history))
     common = sorted({*disturbed}.intersection(*undisturbed))
     print("disturbed  ", [round(disturbed[at], 3) for at in common])

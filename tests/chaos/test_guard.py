@@ -1,8 +1,7 @@
 """Kill and restart the guard, ProcGuard's process supervisor, while it recovers from worker crashes.
 
 A task is a named unit of work that the guard assigns to a worker. Afterward, every task must be on exactly
-one live worker. The seed determines when the guard is killed. The default suite tries a few kill times, and
-``-m chaos`` tries fifty for each combination of recovery options.
+one live worker. The seed determines when the guard is killed.
 """
 
 from __future__ import annotations
@@ -14,8 +13,9 @@ import pytest
 
 from tests.chaos.guard_moments import ALL_RULES, RecoveryOptions, recovery_duration, run_seed
 
+pytestmark = pytest.mark.slow
+
 MOMENTS = 50
-FEW = [(ALL_RULES[0], 5), (ALL_RULES[3], 22), (ALL_RULES[0], 40)]
 
 RecoveryDuration = Callable[[RecoveryOptions], float]
 
@@ -33,14 +33,7 @@ def measure_recovery_duration(tmp_path_factory: pytest.TempPathFactory) -> Recov
     return length
 
 
-@pytest.mark.parametrize(("recovery_options", "seed"), FEW, ids=str)
-def test_no_task_is_lost_or_duplicated_when_the_guard_is_killed_during_a_recovery(
-    tmp_path: Path, recovery_options: RecoveryOptions, seed: int, measure_recovery_duration: RecoveryDuration
-) -> None:
-    run_seed(tmp_path, recovery_options, seed, measure_recovery_duration(recovery_options))
-
-
-@pytest.mark.chaos
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(MOMENTS))
 @pytest.mark.parametrize("recovery_options", ALL_RULES, ids=str)
 def test_no_task_is_lost_or_duplicated_for_guard_kill_times_that_span_the_whole_recovery(

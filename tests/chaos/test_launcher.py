@@ -3,8 +3,6 @@
 The guard is ProcGuard's process supervisor. The remote agent runs a worker on the guard's behalf. Around each
 fault, the worker receives a command (start, stop, restart or signal) or crashes. It must end up in the last
 requested state and never run twice concurrently, and the guard must receive all of its output.
-
-The default suite runs one seed. ``-m chaos`` runs fifty faults of each kind.
 """
 
 from __future__ import annotations
@@ -15,13 +13,9 @@ import pytest
 
 from tests.chaos.launcher_moments import FAULTS_PER_SEED, Kind, run_seed
 
+pytestmark = pytest.mark.slow
+
 MOMENTS = 50
-
-
-def test_no_command_or_worker_output_is_lost_when_the_remote_agent_is_killed_and_restarted(
-    tmp_path: Path,
-) -> None:
-    run_seed(tmp_path, Kind.LAUNCHER, seed=1000)
 
 
 @pytest.mark.chaos

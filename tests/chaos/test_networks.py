@@ -13,7 +13,7 @@ import pytest
 
 from procguard.wire.snapshot_messages import MemberState
 from tests.chaos.network import CUT, HEALTHY, LinkConditions, Network, unavailable_reason
-from tests.job import Job, Trainer
+from tests.trainer_job import Trainer, TrainerJob
 
 LIGHTHOUSE = "lighthouse"
 HOSTS = ("a", "b", "c")
@@ -23,7 +23,11 @@ HOLE = LinkConditions(hole_bytes=200)
 """An MTU black hole. Heartbeats and acknowledgments are small enough to pass, but quorum messages are not."""
 HOLE_S = 2.5
 
-pytestmark = pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
+    pytest.mark.sample(2),
+]
 
 
 @pytest.fixture(scope="module")
@@ -33,8 +37,8 @@ def network() -> Iterator[Network]:
 
 
 @pytest.fixture(scope="module")
-def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
-    with Job(tmp_path_factory.mktemp("networks"), "--bind=0.0.0.0", "--insecure") as job:
+def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrainerJob]:
+    with TrainerJob(tmp_path_factory.mktemp("networks"), "--bind=0.0.0.0", "--insecure") as job:
         job.address = f"{network.address(LIGHTHOUSE)}:{job.port}"
         job.command_prefixes = {name: network.on(name) for name in HOSTS}
         job.ensure_training(*HOSTS)
@@ -43,7 +47,7 @@ def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 @pytest.fixture
-def job(network: Network, hosts_job: Job) -> Iterator[Job]:
+def job(network: Network, hosts_job: TrainerJob) -> Iterator[TrainerJob]:
     network.everywhere(HEALTHY)
     hosts_job.ensure_training(*HOSTS)
     yield hosts_job
@@ -53,7 +57,7 @@ def job(network: Network, hosts_job: Job) -> Iterator[Job]:
 
 
 @pytest.fixture
-def trainers(job: Job) -> list[Trainer]:
+def trainers(job: TrainerJob) -> list[Trainer]:
     """Return the three trainers, once all of them are training."""
     return job.ensure_training(*HOSTS)
 
@@ -63,7 +67,7 @@ def committed(trainer: Trainer) -> int:
 
 
 def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_are_registered(
-    network: Network, job: Job, trainers: list[Trainer]
+    network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     before = network.passed
     job.await_training(*trainers)
@@ -73,7 +77,7 @@ def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_
 
 
 def test_packet_loss_and_delay_cause_no_step_to_fail(
-    network: Network, job: Job, trainers: list[Trainer]
+    network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trainers]
     steps = [committed(trainer) for trainer in trainers]
@@ -92,7 +96,7 @@ def test_packet_loss_and_delay_cause_no_step_to_fail(
     ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["outbound", "inbound"]
 )
 def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_later_rejoins(
-    network: Network, job: Job, trainers: list[Trainer], origin: str, target: str
+    network: Network, job: TrainerJob, trainers: list[Trainer], origin: str, target: str
 ) -> None:
     """The other trainers keep training. The evicted one rejoins once the link is restored."""
     *survivors, victim = trainers
@@ -108,7 +112,7 @@ def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_l
 
 
 def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get_through(
-    network: Network, job: Job, trainers: list[Trainer]
+    network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     """This simulates an MTU black hole between one trainer and the lighthouse."""
     before = [trainer.incarnation for trainer in trainers]
@@ -125,7 +129,7 @@ def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get
 
 
 def test_a_brief_outage_of_the_whole_network_causes_no_eviction_and_no_failed_step(
-    network: Network, job: Job, trainers: list[Trainer]
+    network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
     """The outage lasts 0.3 s, and TCP retransmits the lost packets afterward."""
     before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trainers]

@@ -20,7 +20,10 @@ import pytest
 
 from procguard.system.kernel_calls import sched_getaffinity
 from procguard.wire.snapshot_messages import MemberState
-from tests.job import Job, Trainer
+from tests.harness.seeds import SEED
+from tests.trainer_job import Trainer, TrainerJob
+
+pytestmark = pytest.mark.slow
 
 BUSY_PER_CORE = 4
 """Busy processes per core."""
@@ -29,7 +32,6 @@ DUMPED_BYTES = 64 << 20
 CORE_BYTES = 1 << 30
 REPLICAS = ("0", "1", "2")
 RANDOM_FAULTS = 25
-DEFAULT_SEED = 1
 
 
 @contextmanager
@@ -46,10 +48,11 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.events_of("step", committed=True))
 
 
+@pytest.mark.long
 @pytest.mark.chaos  # the CPU load would slow down tests that run in parallel
 def test_cpu_overload_causes_no_false_failures_and_a_killed_trainer_is_still_detected(tmp_path: Path) -> None:
     """No trainer is evicted under load, even when the lighthouse restarts."""
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         *survivors, victim = trio = job.ensure_training(*REPLICAS)
         before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
         steps = [committed(trainer) for trainer in trio]
@@ -76,7 +79,7 @@ def test_cpu_overload_causes_no_false_failures_and_a_killed_trainer_is_still_det
 def test_a_surviving_trainer_is_notified_and_keeps_training_when_its_peer_dumps_core(tmp_path: Path) -> None:
     dump = tmp_path / "dump"
     dump.mkdir()
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         survivor, victim = job.ensure_training("0", "1")
         victim.fail_with(
             f"os.chdir({str(dump)!r})\n"
@@ -102,7 +105,7 @@ def kill(victim: Trainer) -> None:
 class RandomFaults:
     """A seeded sequence of faults. The job must recover completely after each."""
 
-    def __init__(self, job: Job, rng: random.Random) -> None:
+    def __init__(self, job: TrainerJob, rng: random.Random) -> None:
         self.job = job
         self.rng = rng
         self.faults = (
@@ -169,21 +172,21 @@ class RandomFaults:
         self.job.await_notifications(victim, [trainer for trainer in trio if trainer is not victim])
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.parametrize("overloaded", [False, True], ids=["idle", "overloaded"])
 def test_the_job_recovers_from_a_random_sequence_of_faults(tmp_path: Path, overloaded: bool) -> None:
     """Trainers and the lighthouse are killed or suspended at random, and all replicas end up alive."""
-    seed = int(os.environ.get("CHAOS_SEED", DEFAULT_SEED))
     injected: list[str] = []
     with ExitStack() as stack:
         if overloaded:
             stack.enter_context(busy_processes())
-        job = stack.enter_context(Job(tmp_path))
-        injector = RandomFaults(job, random.Random(seed))
+        job = stack.enter_context(TrainerJob(tmp_path))
+        injector = RandomFaults(job, random.Random(SEED))
         try:
             for _ in range(RANDOM_FAULTS):
                 injected.append(injector.inject())
         except BaseException:
-            print(f"CHAOS_SEED={seed} make chaos; after {injected}")
+            print(f"after {injected}")
             raise
         assert {member.state for member in job.members().values()} == {MemberState.ALIVE}

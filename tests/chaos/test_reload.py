@@ -13,8 +13,9 @@ import pytest
 
 from tests.chaos.reload_moments import reload_length, run_seed
 
+pytestmark = pytest.mark.slow
+
 MOMENTS = 50
-FEW = (1, 13)
 
 
 @pytest.fixture(scope="module")
@@ -23,17 +24,9 @@ def reload_duration_s(tmp_path_factory: pytest.TempPathFactory) -> float:
     return reload_length(tmp_path_factory.mktemp("reload"))
 
 
-@pytest.mark.parametrize("seed", FEW)
-def test_exactly_the_configured_workers_run_after_the_guard_is_killed_during_a_reload(
-    tmp_path: Path, seed: int, reload_duration_s: float
-) -> None:
-    run_seed(tmp_path, seed, reload_duration_s)
-
-
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
 def test_exactly_the_configured_workers_run_wherever_in_a_reload_the_guard_is_killed(
     tmp_path: Path, seed: int, reload_duration_s: float
 ) -> None:
-    """This longer test tries 50 kill times and runs only with ``pytest -m chaos``."""
     run_seed(tmp_path, seed, reload_duration_s)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from procguard.admin import query
-from tests.lighthouse.running import closed_port
+from tests.harness.ports import reserve_ports
 
 
 @pytest.fixture
@@ -26,6 +26,6 @@ def short_dir(monkeypatch):
 @pytest.fixture
 def default_port(monkeypatch):
     """Replace the default lighthouse port with one that refuses connections, and yield it."""
-    with closed_port() as port:
-        monkeypatch.setattr(query, "LIGHTHOUSE_PORT", port)
-        yield port
+    port = reserve_ports()
+    monkeypatch.setattr(query, "LIGHTHOUSE_PORT", port)
+    yield port

@@ -28,13 +28,11 @@ import yaml
 from procguard.cli.find_guard import find_guard
 from procguard.errors import ProcGuardError
 from procguard.guard.control.client import ControlClient
+from tests.guard.processes import MARK, pids_with_mark
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
 
-REPOSITORY = Path(__file__).parent.parent.parent
-DEADLINE_S = 60.0
-"""A generous timeout for operations that take a fraction of a second on an idle machine."""
 TICK_S = 0.02
-MARK = "OWN_TEST_GUARD"
-"""The environment variable that tags the guard and all its descendants."""
 
 T = TypeVar("T")
 Entry = dict[str, Any]
@@ -233,14 +231,7 @@ class Guard:
 
     def until(self, condition: Callable[[], T], what: str) -> T:
         """Poll ``condition`` until it returns a true value, and return that value."""
-        until = time.monotonic() + DEADLINE_S
-        while True:
-            if found := condition():
-                return found
-            assert time.monotonic() < until, (
-                f"timed out after {DEADLINE_S:g} s waiting for: {what}\n{self.diagnostics()}"
-            )
-            time.sleep(TICK_S)
+        return until(condition, lambda: f"{what}\n{self.diagnostics()}", pause_s=TICK_S)
 
     def until_running(self, *worker_ids: str) -> dict[str, int]:
         """Wait until these workers (default: all) run and no recovery is active, and return their PIDs."""
@@ -277,32 +268,7 @@ class Guard:
 
     def processes(self) -> set[int]:
         """Return the PIDs of the guard and its descendants that are still running."""
-        return {pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if self._is_mine(pid)}
-
-    def _is_mine(self, pid: int) -> bool:
-        try:
-            variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-        except OSError:
-            return False
-        return f"{MARK}={self.mark}".encode() in variables
-
-
-def lives(pid: int) -> bool:
-    """Return whether the process exists and is not a zombie."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return False
-    return stat.rpartition(")")[2].split()[0] not in "ZX"
-
-
-def lines(path: Path) -> list[str]:
-    """Return the complete lines of a file that another process writes, or [] if it does not exist."""
-    try:
-        text = path.read_text()
-    except FileNotFoundError:
-        return []
-    return text.split("\n")[:-1]
+        return set(pids_with_mark(self.mark))
 
 
 def environ_of(pid: int) -> Mapping[str, str]:

@@ -19,7 +19,8 @@ from procguard.process.health.reports import FailureReports
 from procguard.wire.messages import Cause, CauseKind, Obituary, Process
 from tests.cli.test_lighthouse_status import join_replica
 from tests.guard.fake_guard import FakeCommands, fake_guard
-from tests.lighthouse.running import Lighthouse, closed_port
+from tests.harness.ports import reserve_ports
+from tests.lighthouse.running import Lighthouse
 
 
 @pytest.fixture
@@ -89,8 +90,8 @@ def test_failures_from_both_guard_and_lighthouse_are_shown_unless_a_flag_selects
 def test_worker_failures_from_the_guard_are_still_printed_if_the_lighthouse_is_unreachable(
     guard: FakeCommands,
 ) -> None:
-    with closed_port() as port:
-        shown = procguard("failures", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
+    port = reserve_ports()
+    shown = procguard("failures", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
     assert "killed by SIGSEGV" in shown.stdout
     assert "No lighthouse responded at localhost" in shown.stderr

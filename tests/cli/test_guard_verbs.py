@@ -27,7 +27,8 @@ from procguard.env import guard_folders
 from procguard.errors import GuardError
 from procguard.guard.control.client import ControlClient
 from procguard.main import main
-from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_guard, worker
+from tests.guard.fake_guard import STARTED_AT, FakeCommands, fake_guard, worker
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

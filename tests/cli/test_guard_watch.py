@@ -24,7 +24,8 @@ from procguard.cli.guard_watch import PrintedScreen, live_screen, watch
 from procguard.errors import GuardUnreachable
 from procguard.guard.control.client import ControlClient
 from tests.cli.test_guard_verbs import StopLoop, scripted_pause
-from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_guard, worker
+from tests.guard.fake_guard import STARTED_AT, FakeCommands, fake_guard, worker
+from tests.harness.waiting import DEADLINE_S
 
 NOW = STARTED_AT + 60
 

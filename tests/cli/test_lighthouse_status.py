@@ -47,7 +47,9 @@ from procguard.wire.snapshot_messages import (
     RunView,
     Snapshot,
 )
-from tests.lighthouse.running import DEADLINE_S, Lighthouse, Running, closed_port, free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S
+from tests.lighthouse.running import Lighthouse, Running
 
 SETTINGS = Settings(0.1, 1.0, 5.0, 0.3, 60.0)
 KILLED = Cause(CauseKind.PROCESS_EXIT, signal=9)
@@ -280,8 +282,8 @@ def test_status_reaches_an_ipv6_only_lighthouse_by_host_name() -> None:
 
 
 def test_the_error_for_an_unreachable_lighthouse_names_the_address_and_the_flag_to_change_it() -> None:
-    with closed_port() as port:
-        shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
+    port = reserve_ports()
+    shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
     assert shown.stderr.startswith(
         f"Error: No lighthouse responded at localhost:{port} (from PROCGUARD_LIGHTHOUSE)"
@@ -322,16 +324,16 @@ def test_an_invalid_option_value_exits_with_2(
 @pytest.mark.slow
 def test_watch_reconnects_after_a_lighthouse_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    port = free_ports()
+    port = reserve_ports()
     flags = ("--json", "--watch", "--timeout=0.3", f"--lighthouse=127.0.0.1:{port}")
     with Running("procguard.main", "status", *flags) as watch:
         for _ in range(2):
             with Lighthouse(f"--port={port}").listening() as lighthouse:
-                while json.loads(watch.output.get(timeout=DEADLINE_S) or "")["epoch"] != lighthouse.epoch:
+                while json.loads(watch.stdout.readline())["epoch"] != lighthouse.epoch:
                     pass
-                lighthouse.kill(signal.SIGKILL)
+                lighthouse.stop(signal.SIGKILL)
             assert watch.error_line("No lighthouse responded").endswith("; retrying")
-        assert watch.kill(signal.SIGINT) == 0
+        assert watch.stop(signal.SIGINT) == 0
         assert "Traceback" not in watch.rest_of_errors()
 
 

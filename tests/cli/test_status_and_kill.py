@@ -16,7 +16,8 @@ from click.testing import CliRunner, Result
 from procguard.env import guard_folders
 from procguard.main import main
 from tests.guard.fake_guard import fake_guard
-from tests.lighthouse.running import Lighthouse, closed_port
+from tests.harness.ports import reserve_ports
+from tests.lighthouse.running import Lighthouse
 
 
 def procguard(*arguments: str, **environ: str) -> Result:
@@ -64,7 +65,8 @@ def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
 def test_status_does_not_fall_back_to_the_guard_if_the_specified_lighthouse_is_unreachable(
     short_dir: Path,
 ) -> None:
-    with fake_guard(short_dir, folders=guard_folders()), closed_port() as port:
+    port = reserve_ports()
+    with fake_guard(short_dir, folders=guard_folders()):
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
         assert shown.exit_code == 1
         assert shown.stderr.startswith("Error: No lighthouse responded at localhost:")

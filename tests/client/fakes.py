@@ -33,9 +33,8 @@ from procguard.wire.messages import (
     Settings,
     Welcome,
 )
+from tests.harness.waiting import DEADLINE_S
 
-DEADLINE_S = 30.0
-"""The longest time that a test waits for another thread."""
 EPOCH = 1_000
 JOB = "train"
 TOKEN = b"token of trainer"

@@ -17,8 +17,11 @@ import pytest
 import procguard.client
 from procguard.client import Manager, WorldSizeMode
 from procguard.errors import LighthouseUnreachable, UsageError
-from tests.client.fakes import DEADLINE_S, FakeCheckpoints, FakeGroup
-from tests.lighthouse.running import REPOSITORY, Lighthouse, closed_port
+from tests.client.fakes import FakeCheckpoints, FakeGroup
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S
+from tests.lighthouse.running import Lighthouse
 
 MINUTE = timedelta(seconds=60)
 
@@ -138,7 +141,8 @@ def test_invalid_arguments_are_rejected_before_the_process_group_is_set_up(
 
 def test_the_constructor_raises_and_closes_the_checkpoint_transport_if_no_lighthouse_responds() -> None:
     transport = FakeCheckpoints()
-    with closed_port() as port, pytest.raises(LighthouseUnreachable) as caught:
+    port = reserve_ports()
+    with pytest.raises(LighthouseUnreachable) as caught:
         manager(
             lighthouse_addr=f"127.0.0.1:{port}",
             connect_timeout=timedelta(seconds=0.1),

@@ -26,9 +26,9 @@ from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.system.progress import Signal
 from procguard.wire.messages import Phase
 from procguard.wire.progress_messages import Report
-from tests.adapters.communication.test_contract import eventually
 from tests.client.step.test_replica import Harness, no_thread_is_left, quorum_with  # noqa: F401 - a fixture
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
 REPORTS = {
     "report_progress": lambda manager: report_progress(),
@@ -132,7 +132,7 @@ def test_only_report_progress_and_beat_arm_the_guards_timeout_but_any_report_res
     REPORTS[name](manager)
     assert bool(beats) is (name in ("report_progress", "beat"))
     beat()
-    assert eventually(lambda: guard.heard[:1] == ["a"])
+    until(lambda: guard.heard[:1] == ["a"])
     beats.clear()
     REPORTS[name](manager)
     assert beats
@@ -193,7 +193,7 @@ def test_a_trainer_subprocess_keeps_sending_heartbeats_to_the_guard_during_a_pau
     program = "from procguard.client import *\nreport_progress()\nwith pause_progress(): input()"
     with subprocess.Popen([sys.executable, "-c", program], cwd=REPOSITORY, stdin=subprocess.PIPE) as process:
         try:
-            assert eventually(lambda: len(guard.heard) >= 3)
+            until(lambda: len(guard.heard) >= 3)
         finally:
             process.kill()
 
@@ -209,10 +209,10 @@ def test_report_progress_reuses_the_connection_to_the_guard_but_does_not_run_gua
     """A command that the guard sends to the worker, such as "save", runs at the next ``beat()``."""
     ran, answers = [], []
     heart = Heart(lambda name, arguments: ran.append(name))
-    assert eventually(lambda: report_progress() or heart.connected)
+    until(lambda: report_progress() or heart.connected)
     sender = threading.Thread(target=lambda: answers.append(guard.request("a", "save")))
     sender.start()
-    assert eventually(lambda: report_progress() or heart._deferred)
+    until(lambda: report_progress() or heart._deferred)
     assert ran == []
     heart.beat()
     sender.join()

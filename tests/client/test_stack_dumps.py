@@ -11,7 +11,8 @@ from pathlib import Path
 from procguard.client.stack_dumps import STACK_SIGNAL, write_stacks_when_asked
 from procguard.process.health.notify_socket import Datagram, NotifySocket
 from procguard.system.proc import signal_in_mask
-from tests.guard.programs import process, until
+from tests.guard.programs import process
+from tests.harness.waiting import until
 
 ONE_LINE = (
     "import sys; from procguard.client.stack_dumps import write_stacks_when_asked; "

@@ -9,7 +9,8 @@ import sys
 import pytest
 
 from procguard.exit_codes import FAILED, LOST_PEERS, USAGE
-from tests.lighthouse.running import REPOSITORY, free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
 
 PROGRAM = """
 import sys
@@ -49,7 +50,7 @@ def test_lost_peers_usage_errors_and_other_exceptions_exit_with_distinct_codes_a
     ended = subprocess.run(
         [sys.executable, "-c", f"import os{PROGRAM}{program}"],
         cwd=REPOSITORY,
-        env={**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{free_ports()}", "REPLICA_ID": "a"},
+        env={**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{reserve_ports()}", "REPLICA_ID": "a"},
         capture_output=True,
         text=True,
         timeout=60,

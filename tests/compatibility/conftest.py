@@ -2,45 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import re
-import subprocess
 import sys
 from functools import cache
 
 import pytest
 
 from tests.compatibility.release import REPOSITORY, unpack
-from tests.guard.processes import until
-
-
-class Process(subprocess.Popen):
-    """A Python process that imports ProcGuard from ``source`` and writes its output to a file."""
-
-    def __init__(self, source, arguments, log, environment):
-        self._log = log
-        with log.open("w") as output:
-            super().__init__(
-                [sys.executable, "-u", *map(str, arguments)],
-                cwd=log.parent,
-                env=os.environ | {"PYTHONPATH": str(source)} | environment,
-                stdout=output,
-                stderr=output,
-            )
-
-    @property
-    def output(self):
-        return self._log.read_text(errors="replace")
-
-    def expect(self, pattern):
-        until(lambda: self.poll() is not None or re.search(pattern, self.output), pattern)
-        match = re.search(pattern, self.output)
-        assert match, self.output
-        return match
-
-    def finish(self):
-        assert self.wait(300) == 0, self.output
-        return self.output
+from tests.harness.job import Job
 
 
 @pytest.fixture(scope="session")
@@ -54,18 +22,13 @@ def source(tmp_path_factory):
 @pytest.fixture
 def start(source, tmp_path):
     """Return a function that starts a Python process with the code of a release or a source directory."""
-    processes = []
 
     def start(release, *arguments, **environment):
         directory = source(release) if isinstance(release, str) else release
-        processes.append(Process(directory, arguments, tmp_path / f"{len(processes)}.log", environment))
-        return processes[-1]
+        return job.spawn(sys.executable, "-u", *arguments, **({"PYTHONPATH": directory} | environment))
 
-    yield start
-    for process in reversed(processes):
-        process.kill()
-        process.wait()
-        print(process.args, process.output[-3000:])
+    with Job(tmp_path) as job:
+        yield start
 
 
 @pytest.fixture

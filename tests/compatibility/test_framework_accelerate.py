@@ -9,7 +9,10 @@ import pytest
 
 from tests.compatibility.release import HERE, LATEST, PREVIOUS
 
+pytestmark = pytest.mark.integration
 
+
+@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore")  # raised by Accelerate
 @pytest.mark.parametrize("release", [PREVIOUS, LATEST])
 def test_a_resumed_accelerate_job_gets_the_batches_that_its_release_would_have_trained_on(

@@ -8,6 +8,8 @@ import pytest
 
 from tests.compatibility.release import HERE, OLDER, PREVIOUS
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.filterwarnings("ignore")  # Lightning and Transformers emit unrelated warnings.
 @pytest.mark.parametrize("release", [pytest.param(OLDER, marks=pytest.mark.chaos), PREVIOUS])

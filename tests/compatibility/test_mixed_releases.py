@@ -14,8 +14,10 @@ import shutil
 import pytest
 
 from tests.compatibility.release import HERE, LATEST, LEGACY, OLDER, PREVIOUS, REPOSITORY
-from tests.guard.processes import until
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
 
 TRAINER = HERE / "trainer.py"
 PAIRS = [
@@ -52,11 +54,12 @@ def commits(trainer):
     ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("initial_release", "replacement_release"), PAIRS)
 def test_upgrading_or_downgrading_the_lighthouse_during_training_loses_no_step(
     initial_release, replacement_release, start, lighthouse, tmp_path
 ):
-    port = free_ports()
+    port = reserve_ports()
     first = lighthouse(initial_release, port=port)
     trainers = [start(initial_release, TRAINER, 2, REPLICA_GROUP_ID=name) for name in "13"]
     trainers[0].expect("committed 5 ")
@@ -79,7 +82,7 @@ def test_upgrading_or_downgrading_the_lighthouse_during_training_loses_no_step(
 
 
 def start_guard_and_worker(start, guard_release, worker_release):
-    port = free_ports()
+    port = reserve_ports()
     guard = start(guard_release, "-c", GUARD, port)
     guard.expect("ready")
     return guard, start(worker_release, "-c", WORKER, port)

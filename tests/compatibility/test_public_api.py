@@ -36,9 +36,18 @@ SUPERSEDED = {
 """Patterns for the parts of each release's API that were later changed on purpose."""
 
 
+def case(release, section):
+    needs_framework = section.removeprefix("procguard.adapters.") in (
+        "accelerate",
+        "lightning",
+        "transformers",
+    )
+    return pytest.param(release, section, marks=[pytest.mark.integration] * needs_framework)
+
+
 @pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 @pytest.mark.parametrize(
-    ("release", "section"), [(release, section) for release in RELEASES for section in SNAPSHOTS[release]]
+    ("release", "section"), [case(release, section) for release in RELEASES for section in SNAPSHOTS[release]]
 )
 def test_public_api_of_each_release_is_still_supported(release, section):
     released = SNAPSHOTS[release][section]

@@ -6,6 +6,8 @@ import pytest
 
 from tests.compatibility.release import LEGACY, OLDER, PREVIOUS, RELEASES
 
+pytestmark = pytest.mark.slow
+
 DIGITS = "train_digits.py --steps=5", "numpy", "done at step 5"
 DDP = (
     "ddp_proactive/train_ddp_proactive.py --steps=5 --how=none --step-time-ms=0 --progress-timeout=60",

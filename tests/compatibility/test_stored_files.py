@@ -16,7 +16,7 @@ from procguard.core import StateManager
 from procguard.lighthouse.epoch_file import EpochFile
 from tests.compatibility.release import HERE, RECORDS, RELEASES
 
-pytestmark = pytest.mark.parametrize("release", RELEASES)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
 
 
 @pytest.fixture
@@ -24,6 +24,7 @@ def stored_files_dir(release, tmp_path):
     return shutil.copytree(RECORDS / release / "stored", tmp_path / "stored")
 
 
+@pytest.mark.core
 def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rewritten(stored_files_dir):
     for _ in range(2):
         with closing(StateManager(stored_files_dir / "state.json")) as state:
@@ -36,11 +37,13 @@ def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rew
             state.update_worker_state("other", note="forces a write")
 
 
+@pytest.mark.core
 def test_lighthouse_increments_the_start_counter_that_an_earlier_release_stored(stored_files_dir):
     with closing(EpochFile(stored_files_dir / "lighthouse", wall_clock_ms=1)) as file:
         assert (file.epoch, file.corrupt_file_path) == (1_800_000_000_001, None)
 
 
+@pytest.mark.core
 def test_config_files_shipped_with_an_earlier_release_load_without_errors(release, source):
     configs = source(release) / "configs"
     assert load_lighthouse_config(configs / "lighthouse.yaml").port == 29510

@@ -6,10 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from benchmarks.fleet import lighthouse
-from tests.adapters.torch.jobs import Job
+from tests.adapters.torch.jobs import ForkedReplicas
 from tests.cuda import emulator
-from tests.forkserver import ForkServer
+from tests.harness.forkserver import ForkServer
 
 FAULTS = ("launch_delay_ms", "abort_delay_ms", "link_is_down", "link_error_is_reported")
 
@@ -28,16 +27,13 @@ def cuda():
 
 
 @pytest.fixture(scope="module")
-def cluster(request):
+def cluster(request, patient_lighthouse):
     """Start a fork server for the test module's training programs, and a lighthouse."""
-    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    forkserver = ForkServer(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
-    with closing(forkserver), lighthouse(*long_timeouts) as address:
-        yield forkserver, address
+    with closing(ForkServer(getattr(request.module, "PROGRAMS", "tests.cuda.programs"))) as forkserver:
+        yield forkserver, patient_lighthouse
 
 
 @pytest.fixture
 def job(cluster, tmp_path):
-    job = Job(*cluster, tmp_path)
-    yield job
-    job.kill()
+    with ForkedReplicas(*cluster, tmp_path) as job:
+        yield job

@@ -16,7 +16,7 @@ from tests.adapters import framework_reference
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, optimizer_of
 from tests.cuda.emulator import kernels
 from tests.cuda.programs import BATCH, GLOBAL_BATCH, die, is_last_rank, loss_of, run, weights
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 STEPS = 4
 OPTIONS = {"global_batch_size": GLOBAL_BATCH, "min_replica_size": 2}

@@ -23,7 +23,7 @@ from procguard.adapters.torch.gradients import ddp
 from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 BATCH, GLOBAL_BATCH = 3, 12
 INPUTS = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))

@@ -16,6 +16,7 @@ PROGRAMS = "tests.cuda.framework_programs"
 pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers emits unrelated warnings.
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("framework", ["accelerate", "transformers", "lightning"])
 def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, framework):
     from tests.adapters import framework_reference  # Imported here because the import is slow.

@@ -27,8 +27,9 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.wire.messages import Phase
-from tests.adapters.ranks import DEADLINE_S, LONG, GroupRanks, until
+from tests.adapters.ranks import LONG, GroupRanks
 from tests.cuda.emulator import variable
+from tests.harness.waiting import DEADLINE_S, until
 from tests.replicas import ReplicaSet
 
 LARGE = 1 << 15

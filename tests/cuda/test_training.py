@@ -31,7 +31,7 @@ def kill_and_rejoin(job, program, ranks=2, **options):
     survivor = job.start(program, 0, ranks, role="survivor", **options)
     victim = job.start(program, 1, ranks, role="victim", **options)
     job.wait(victim[-1:])
-    assert victim[-1].code == -9, job.logs()
+    assert victim[-1].returncode == -9, job.logs()
     job.kill(victim)
     return job.results(survivor + job.start(program, 1, ranks, role="restarted", **options))
 
@@ -40,6 +40,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
 """With this setting, the emulator deadlocks unless all ranks use both communicators in the same order."""
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "options",
     [

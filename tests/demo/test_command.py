@@ -8,9 +8,7 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,9 +20,11 @@ from click.testing import CliRunner
 from procguard.demo import command
 from procguard.demo.processes import RUN_TAG_ENV_VAR, tagged_processes
 from procguard.main import main
+from tests.harness.process import Subprocess
+from tests.harness.waiting import LONG_DEADLINE_S, until
 
-DEADLINE_S = 240.0
-"""The deadline for the whole demo, which takes 12 s on an idle machine."""
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+
 POLL_S = 0.02
 
 
@@ -33,13 +33,8 @@ class Demo:
 
     def __init__(self, directory: Path, *flags: str) -> None:
         self._directory = directory
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "procguard.main", "demo", "--replicas=3", "--seed=7", *flags],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": str(directory)},
-            text=True,
-        )
+        command = sys.executable, "-m", "procguard.main", "demo", "--replicas=3", "--seed=7", *flags
+        self.process = Subprocess(command, env={**os.environ, "TMPDIR": str(directory)})
 
     def processes(self, *words: str) -> list[psutil.Process]:
         """Return the demo's processes whose command line contains all of ``words``."""
@@ -54,14 +49,11 @@ class Demo:
         return found
 
     def wait_until(self, holds: Callable[[], object]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not holds():
-            assert time.monotonic() < deadline, "timed out waiting for the demo's processes"
-            time.sleep(POLL_S)
+        until(holds, "the demo's processes", LONG_DEADLINE_S, POLL_S)
 
     def end(self) -> tuple[int, str, str]:
         """Wait for the demo to exit, and return its exit code, stdout and stderr."""
-        output, errors = self.process.communicate(timeout=DEADLINE_S)
+        output, errors = self.process.communicate()
         return self.process.returncode, output, errors
 
 
@@ -71,8 +63,7 @@ def running(directory: Path, *flags: str) -> Iterator[Demo]:
     try:
         yield demo
     finally:
-        demo.process.kill()
-        demo.process.communicate()
+        demo.process.close()
         for run in directory.iterdir():
             for process in tagged_processes(str(run)):
                 with suppress(psutil.NoSuchProcess):
@@ -129,6 +120,7 @@ def test_sigterm_or_sigkill_to_the_demo_leaves_none_of_its_child_processes_runni
             assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.core
 def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "REQUIRED_PACKAGES", {"numpy": "numpy", "no_such_module": "scikit-learn"})
     answer = CliRunner().invoke(main, ["demo"])
@@ -138,6 +130,7 @@ def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pyt
     )
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

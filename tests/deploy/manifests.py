@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
 
-REPOSITORY = Path(__file__).parent.parent.parent
+from tests.harness.process import REPOSITORY
+
 DIRECTORY = REPOSITORY / "deploy" / "kubernetes"
 Manifest = dict[str, Any]
 

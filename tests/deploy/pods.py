@@ -17,8 +17,9 @@ from pathlib import Path
 import psutil
 
 from procguard.system.proc import children_of
-from tests.deploy.manifests import REPOSITORY, Container
-from tests.lighthouse.running import DEADLINE_S
+from tests.deploy.manifests import Container
+from tests.harness.process import REPOSITORY, Subprocess
+from tests.harness.waiting import DEADLINE_S
 
 NAMESPACE = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
 PROGRAMS = {
@@ -57,16 +58,12 @@ class Pod:
             Path(place).mkdir(parents=True, exist_ok=True)
         program, *arguments = [self._localize(word) for word in container.command(environment)]
         variables = {name: self._localize(value) for name, value in environment.items()}
-        self._log = directory / "log"
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(
-                [*NAMESPACE, sys.executable, "-m", PROGRAMS[program], *arguments],
-                cwd=REPOSITORY,
-                env={**os.environ, **variables, "TMPDIR": self._places.get("/tmp", "/tmp")},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        self._process = Subprocess(
+            [*NAMESPACE, sys.executable, "-m", PROGRAMS[program], *arguments],
+            directory / "log",
+            cwd=REPOSITORY,
+            env={**os.environ, **variables, "TMPDIR": self._places.get("/tmp", "/tmp")},
+        )
 
     def _localize(self, text: str) -> str:
         for word, other in self._replaced.items():
@@ -80,7 +77,7 @@ class Pod:
     @property
     def log(self) -> str:
         """The container's output, as ``kubectl logs`` shows it."""
-        return self._log.read_text(errors="replace")
+        return self._process.output
 
     @property
     def first_process(self) -> int:
@@ -107,5 +104,4 @@ class Pod:
 
     def close(self) -> None:
         """Kill the container."""
-        self._process.kill()
-        self._process.wait()
+        self._process.close()

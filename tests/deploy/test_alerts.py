@@ -15,8 +15,10 @@ from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import Snapshot
 from tests.cli.incident_views import stalled_job
 from tests.guard.fake_guard import FakeCommands
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
 from tests.lighthouse.scenario import SETTINGS
+
+pytestmark = pytest.mark.integration
 
 DIRECTORY = REPOSITORY / "deploy" / "prometheus"
 RULES = yaml.safe_load((DIRECTORY / "alerts.yaml").read_text())["groups"][0]["rules"]

@@ -20,7 +20,8 @@ from procguard.config.lighthouse import load_lighthouse_config
 from procguard.env import TrainerSettings, parse_address
 from procguard.exit_codes import DO_NOT_RETRY, SIGNAL_BASE, USAGE
 from procguard.lighthouse.cli import main as lighthouse
-from tests.deploy.manifests import REPOSITORY, Container, Manifest, containers, jobs, manifests
+from tests.deploy.manifests import Container, Manifest, containers, jobs, manifests
+from tests.harness.process import REPOSITORY
 
 VERSIONS = ["1.31", kubernetes_validate.latest_version()]
 """The oldest Kubernetes version that enables all used fields by default, and the newest known version."""

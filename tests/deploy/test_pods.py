@@ -23,10 +23,14 @@ from procguard.admin.lease import read_lease
 from procguard.transport.zmq.key_files import make_directory
 from tests.deploy.manifests import containers
 from tests.deploy.pods import Pod, skip_reason
-from tests.guard.processes import START_S, until
-from tests.lighthouse.running import DEADLINE_S, free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
 
-pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(skip_reason()), reason=skip_reason()),
+    pytest.mark.sample(1),
+]
 TOKEN = "0123456789abcdef"
 INDEX = "batch.kubernetes.io/job-completion-index"
 
@@ -45,11 +49,10 @@ class Cluster(NamedTuple):
         }
 
     def until(self, condition: Callable[[], object], *pods: Pod) -> None:
-        deadline = time.monotonic() + START_S
-        while not condition():
-            logs = "\n".join(pod.log[-3000:] for pod in (self.lighthouse, *pods))
-            assert time.monotonic() < deadline, f"{self.members()}\n{logs}"
-            time.sleep(0.05)
+        def details() -> str:
+            return "\n".join([str(self.members()), *(pod.log[-3000:] for pod in (self.lighthouse, *pods))])
+
+        until(condition, details, LONG_DEADLINE_S, pause_s=0.05)
 
 
 @contextmanager
@@ -58,7 +61,7 @@ def cluster(directory: Path) -> Iterator[Cluster]:
     found, keys = containers(), directory / "keys"
     make_directory(keys, ["trainers", "page"], ["me"])
     os.rename(keys / "members" / "page.key", keys / "page.key")
-    port, http_port = free_ports(), free_ports()
+    port, http_port = reserve_ports(), reserve_ports()
     replaced = {
         "procguard-lighthouse:29510": f"127.0.0.1:{port}",
         "--port=29510": f"--port={port}",
@@ -149,7 +152,7 @@ def start_pod(tmp_path):
 
         def start(replaced, uid="uid"):
             environment = container.environment({"batch.kubernetes.io/controller-uid": uid}, {})
-            environment |= {"PET_MASTER_PORT": str(free_ports()), "PYTHONPATH": "/checkpoints"}
+            environment |= {"PET_MASTER_PORT": str(reserve_ports()), "PYTHONPATH": "/checkpoints"}
             directory, volumes = (
                 tmp_path / f"pod-{time.monotonic_ns()}",
                 {"/checkpoints": tmp_path / "shared"},
@@ -168,10 +171,10 @@ def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreate
     host = start_pod({})
     until(lambda: read_lease(directory), "a lighthouse")
     other = start_pod({})
-    until(lambda: ", 2 replicas" in host.log + other.log, "both replicas train", START_S)
+    until(lambda: ", 2 replicas" in host.log + other.log, "both replicas train", LONG_DEADLINE_S)
     host.close()
     replacement = start_pod({})
-    until(lambda: ", 2 replicas" in replacement.log, "the replacement trains", START_S)
+    until(lambda: ", 2 replicas" in replacement.log, "the replacement trains", LONG_DEADLINE_S)
     assert [pod.terminate() for pod in (other, replacement)] == [143, 143]
 
     def saved_step():

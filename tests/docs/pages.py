@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
 
 
 def text_of(page: str) -> str:

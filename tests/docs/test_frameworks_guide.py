@@ -11,9 +11,13 @@ import pytest
 from tests.docs.pages import code_blocks
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks emit many unrelated warnings
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+]  # the frameworks emit many unrelated warnings
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("script_number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
 def test_framework_script_reduces_the_loss(
     script_number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

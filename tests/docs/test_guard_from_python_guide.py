@@ -11,13 +11,13 @@ import sys
 
 from procguard.core import StateManager
 from tests.docs.pages import code_blocks
+from tests.harness.waiting import LONG_DEADLINE_S
 
-DEADLINE_S = 90
 GUARD_SCRIPT, COMPONENTS_SCRIPT = code_blocks("docs/guides/guard-from-python.md", "python")
 
 
 def run(script, directory):
-    subprocess.run([sys.executable, "-c", script], cwd=directory, timeout=DEADLINE_S, check=True)
+    subprocess.run([sys.executable, "-c", script], cwd=directory, timeout=LONG_DEADLINE_S, check=True)
 
 
 def test_the_script_that_embeds_the_guard_runs_the_configured_worker_and_exits_with_0(tmp_path):

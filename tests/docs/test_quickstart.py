@@ -6,15 +6,19 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
 import pytest
 
 from tests.docs.pages import code_blocks
-from tests.guard.processes import START_S, until
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
+from tests.harness.job import Job
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
+from tests.lighthouse.running import Lighthouse
+
+pytestmark = pytest.mark.slow
 
 torch = pytest.importorskip("torch")
 
@@ -23,29 +27,15 @@ QUICKSTART = "docs/getting-started/quickstart.md"
 
 @pytest.fixture
 def terminal(tmp_path):
-    """Return a function that starts a documented command on a free port.
-
-    The function returns the process and the path of its output file.
-    """
-    port = str(free_ports())
+    """Return a function that starts a documented command on a free port."""
+    port = str(reserve_ports())
     environ = {
-        **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": str(REPOSITORY),
         "XDG_STATE_HOME": str(tmp_path),
-        "OMP_NUM_THREADS": "1",
     }
-    with ExitStack() as stack:
-
-        def start(command):
-            output = tmp_path / f"{len(list(tmp_path.glob('*.out')))}.out"
-            words = ["env", *command.replace("29510", port).split()]
-            with output.open("w") as file:
-                process = stack.enter_context(subprocess.Popen(words, cwd=tmp_path, env=environ, stdout=file))
-            stack.callback(process.kill)
-            return process, output
-
-        yield start
+    with Job(tmp_path, **environ) as job:
+        yield lambda command: job.spawn("env", *command.replace("29510", port).split())
 
 
 @pytest.fixture
@@ -55,10 +45,10 @@ def lighthouse(monkeypatch):
         yield
 
 
-def epochs(output, replica, replicas, after=-1):
+def epochs(launcher, replica, replicas, after=-1):
     """Return the accuracy in each epoch after ``after`` that ended with ``replicas`` participants."""
     line = rf"\[replica {replica}\] epoch (\d+): accuracy ([\d.]+)%, replicas: {replicas}"
-    printed = re.findall(line, output.read_text())
+    printed = re.findall(line, launcher.output)
     return {int(epoch): float(accuracy) for epoch, accuracy in printed if int(epoch) > after}
 
 
@@ -68,25 +58,22 @@ def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then
     launch, kill, inspect = code_blocks(QUICKSTART, "bash")
     status, failures = inspect.splitlines()
 
-    def output_of(command):
-        process, output = terminal(command)
-        assert process.wait(DEADLINE_S) == 0
-        return output.read_text()
-
-    launcher, output = terminal(f"PET_MASTER_PORT=29510 {launch}")
-    together = max(until(lambda: epochs(output, 1, 2), "both replicas train", START_S))
+    launcher = terminal(f"PET_MASTER_PORT=29510 {launch}")
+    together = max(until(lambda: epochs(launcher, 1, 2), "both replicas train", LONG_DEADLINE_S))
     processes = psutil.Process(launcher.pid).children(recursive=True)
     workers = [each for each in processes if each.cmdline()[1:] == ["-u", "train.py"]]
     (victim,) = [each for each in workers if each.environ()["REPLICA_GROUP_ID"] == "1"]
-    assert str(victim.pid) in output_of(status)
+    assert str(victim.pid) in terminal(status).finish()
 
     subprocess.run(["sh", "-c", kill], cwd=tmp_path, check=True)
-    alone = max(until(lambda: epochs(output, 0, 1, after=together), "the survivor continues"))
-    assert "SIGKILL" in output_of(failures)
+    alone = max(until(lambda: epochs(launcher, 0, 1, after=together), "the survivor continues"))
+    assert "SIGKILL" in terminal(failures).finish()
 
-    healed = min(until(lambda: epochs(output, 1, 2, after=alone), "the restarted replica trains", START_S))
-    until(lambda: healed in epochs(output, 0, 2), "the survivor ends the same epoch")
-    assert epochs(output, 1, 2)[healed] == epochs(output, 0, 2)[healed] > epochs(output, 1, 2)[together]
+    healed = min(
+        until(lambda: epochs(launcher, 1, 2, after=alone), "the restarted replica trains", LONG_DEADLINE_S)
+    )
+    until(lambda: healed in epochs(launcher, 0, 2), "the survivor ends the same epoch")
+    assert epochs(launcher, 1, 2)[healed] == epochs(launcher, 0, 2)[healed] > epochs(launcher, 1, 2)[together]
     assert [each for each in workers if not each.is_running()] == [victim]
     launcher.terminate()
     launcher.wait(DEADLINE_S)

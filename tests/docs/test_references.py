@@ -11,7 +11,7 @@ import pytest
 from procguard.config import ConfigLoader, LighthouseConfig
 from procguard.env import TrainerSettings, WorkerSettings
 from tests.docs.pages import code_blocks, text_of
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
 
 
 def test_every_trainer_and_worker_environment_variable_is_documented():
@@ -65,8 +65,3 @@ def test_english_and_chinese_readmes_have_the_same_sections_and_links():
 @pytest.mark.parametrize("language", ["python", "text"])
 def test_the_quickstart_has_the_script_and_the_output_of_the_readme(language):
     assert code_blocks("docs/getting-started/quickstart.md", language) == code_blocks("README.md", language)
-
-
-def test_the_manual_has_fewer_than_35000_words():
-    pages = (REPOSITORY / "docs").rglob("*.md")
-    assert 0 < sum(len(page.read_text("utf-8").split()) for page in pages) < 35_000

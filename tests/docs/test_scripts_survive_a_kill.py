@@ -6,10 +6,8 @@ They run with two replicas under ``procguard-run``, ProcGuard's replacement for 
 from __future__ import annotations
 
 import json
-import os
 import re
-import subprocess
-import sys
+import signal
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,10 +15,13 @@ import psutil
 import pytest
 
 from tests.docs.pages import code_blocks
-from tests.guard.processes import until
-from tests.lighthouse.running import REPOSITORY, free_ports
+from tests.harness.job import PROCGUARD_RUN, Job
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
-DEADLINE_S = 240
+pytestmark = pytest.mark.slow
+
 DRIVER = Path(__file__).with_name("kill_once.py")
 FRAMEWORKS = "docs/guides/frameworks.md"
 EXAMPLES = {
@@ -87,8 +88,7 @@ def shortened(script):
 
 @contextmanager
 def launched(directory, *command, ranks=1):
-    environ = os.environ | {
-        "OMP_NUM_THREADS": "1",
+    variables = {
         "XDG_STATE_HOME": str(directory),
         # Wait for both replicas, because a short job could otherwise finish before the restart.
         "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",
@@ -96,26 +96,15 @@ def launched(directory, *command, ranks=1):
         "PROCGUARD_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS": "20000",
         "PROCGUARD_LIGHTHOUSE_THREAD_HEARTBEAT_TIMEOUT_MS": "20000",
     }
-    options = ["--replicas=2", f"--nproc-per-node={ranks}", f"--master-port={free_ports()}"]
-    with (directory / "log").open("w") as log:
-        launcher = subprocess.Popen(
-            [sys.executable, "-m", "procguard.agent", *options, *map(str, command)],
-            cwd=directory,
-            env=environ,
-            stdout=log,
-            stderr=log,
-        )
-    try:
-        yield launcher
-    finally:
-        launcher.terminate()
-        launcher.wait(DEADLINE_S)
+    options = ["--replicas=2", f"--nproc-per-node={ranks}", f"--master-port={reserve_ports()}"]
+    with Job(directory, **variables) as job:
+        yield job.spawn(*PROCGUARD_RUN, *options, *command, stop_signal=signal.SIGTERM)
 
 
 def assert_survives(directory, *command, ranks=1, options=()):
     """Kill one replica once, and check that both finish at the same step with the same weights."""
     with launched(directory, *options, DRIVER, *command, ranks=ranks) as launcher:
-        assert launcher.wait(DEADLINE_S) == 0, (directory / "log").read_text()
+        launcher.finish()
     assert (directory / "killed").exists()
     for rank in range(ranks):
         survivor, restarted = (json.loads((directory / f"left-{each}-{rank}").read_text()) for each in (0, 1))
@@ -131,11 +120,13 @@ def save_tiny_gpt(directory):
     transformers.GPT2LMHeadModel(config).save_pretrained(directory)
 
 
+@pytest.mark.core
 def test_every_script_in_the_examples_directory_has_a_test_case():
     found = {str(each.relative_to(REPOSITORY / "examples")) for each in REPOSITORY.glob("examples/**/*.py")}
     assert found == {*EXAMPLES, "guarded_worker.py", "finetune_with_trl.py"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name",
     [
@@ -150,6 +141,7 @@ def test_example_script_finishes_with_equal_weights_on_both_replicas_after_one_i
     assert_survives(tmp_path, REPOSITORY / "examples" / name, *EXAMPLES[name].split(), ranks=1 + is_sharded)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("script", list(documented_scripts()))
 def test_script_from_the_docs_finishes_with_equal_weights_on_both_replicas_after_one_is_killed(
     tmp_path, script
@@ -163,7 +155,7 @@ def test_the_guarded_worker_example_is_restarted_after_it_is_killed(tmp_path):
     """The script is ``examples/guarded_worker.py``, a worker that processes tasks and sends heartbeats."""
 
     def start_count():
-        return (tmp_path / "log").read_text().count("working on")
+        return launcher.output.count("working on")
 
     with launched(tmp_path, REPOSITORY / "examples" / "guarded_worker.py") as launcher:
         until(lambda: start_count() == 2, "both workers run")

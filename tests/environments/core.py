@@ -7,8 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.docs.test_scripts_survive_a_kill import DEADLINE_S, assert_survives
-from tests.lighthouse.running import REPOSITORY
+from tests.docs.test_scripts_survive_a_kill import assert_survives
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S
 
 
 def test_jobs_use_the_installed_wheel_as_a_user_who_cannot_write_to_it(tmp_path):
@@ -19,7 +20,7 @@ def test_jobs_use_the_installed_wheel_as_a_user_who_cannot_write_to_it(tmp_path)
 
 
 def test_the_demo_recovers_from_its_kill(tmp_path):
-    subprocess.run(["procguard", "demo"], cwd=tmp_path, timeout=DEADLINE_S, check=True)
+    subprocess.run(["procguard", "demo"], cwd=tmp_path, timeout=LONG_DEADLINE_S, check=True)
 
 
 def test_the_numpy_example_finishes_with_equal_weights_after_a_kill(tmp_path):

@@ -8,22 +8,23 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 import subprocess
-import time
 from contextlib import contextmanager
 
 import pytest
 
 from tests.docs.pages import code_blocks
 from tests.docs.test_scripts_survive_a_kill import (
-    DEADLINE_S,
     DRIVER,
     FRAMEWORKS,
     assert_survives,
     launched,
     shortened,
 )
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.job import Job
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S, until
 
 (README_SCRIPT,) = code_blocks("README.md", "python")
 SETUP, *FRAMEWORK_SCRIPTS = code_blocks(FRAMEWORKS, "python")
@@ -33,52 +34,44 @@ SCRIPTS = {
 }
 
 
-class ReadmeJob:
-    def __init__(self, launcher, log):
-        self.launcher, self.log = launcher, log
+def epochs(launcher):
+    """Return the epoch, the replica count and the accuracy of each line that the script printed."""
+    lines = re.findall(r"epoch (\d+): accuracy ([\d.]+)%, replicas: (\d+)\n", launcher.output)
+    return [(int(epoch), int(replicas), float(accuracy)) for epoch, accuracy, replicas in lines]
 
-    def epochs(self):
-        """Return the epoch, the replica count and the accuracy of each line that the script printed."""
-        lines = re.findall(r"epoch (\d+): accuracy ([\d.]+)%, replicas: (\d+)\n", self.log.read_text())
-        return [(int(epoch), int(replicas), float(accuracy)) for epoch, accuracy, replicas in lines]
 
-    def await_epoch(self, replicas, after=-1):
-        deadline = time.monotonic() + DEADLINE_S
-        while not (found := [each for each, count, _ in self.epochs() if count == replicas and each > after]):
-            assert self.launcher.poll() is None and time.monotonic() < deadline, self.log.read_text()
-            time.sleep(0.05)
-        return found[-1]
+def await_epoch(launcher, replicas, after=-1):
+    def later_epochs():
+        assert launcher.poll() is None, launcher.output
+        return [epoch for epoch, count, _ in epochs(launcher) if count == replicas and epoch > after]
+
+    return until(later_epochs, launcher.tail, LONG_DEADLINE_S)[-1]
 
 
 @contextmanager
-def readme_job(clone, log):
+def readme_job(clone):
     command = next(block for block in code_blocks("README.md", "bash") if block.startswith("procguard-run"))
-    with log.open("w") as output:
-        launcher = subprocess.Popen(command.split(), cwd=clone, stdout=output, stderr=output)
-    try:
-        yield ReadmeJob(launcher, log)
-    finally:
-        launcher.terminate()
-        launcher.wait(DEADLINE_S)
+    with Job(clone.parent) as job:
+        yield job.spawn(*command.split(), cwd=clone, stop_signal=signal.SIGTERM)
 
 
 def test_the_readme_works_literally_in_a_fresh_clone_through_a_kill_and_a_stop(tmp_path):
     clone = shutil.copytree(REPOSITORY, tmp_path / "clone")
     (clone / "train.py").write_text(README_SCRIPT)
-    with readme_job(clone, tmp_path / "first.log") as first:
-        together = first.await_epoch(replicas=2)
+    with readme_job(clone) as first:
+        together = await_epoch(first, replicas=2)
         (kill,) = [block for block in code_blocks("README.md", "bash") if block.startswith("kill")]
         subprocess.run(["sh", "-c", kill], cwd=clone, check=True)
-        alone = first.await_epoch(replicas=1, after=together)
-        first.await_epoch(replicas=2, after=alone)
-    assert first.epochs()[0][0] == 0
-    stopped_in = max(first.epochs())[0]
+        alone = await_epoch(first, replicas=1, after=together)
+        await_epoch(first, replicas=2, after=alone)
+    assert epochs(first)[0][0] == 0
+    stopped_in = max(epochs(first))[0]
 
     # All of the script's epochs would take a minute. The test below runs a shorter one to its end.
-    with readme_job(clone, tmp_path / "second.log") as second:
-        second.await_epoch(replicas=2, after=stopped_in + 5)
-    assert min(second.epochs())[0] in (stopped_in, stopped_in + 1)
-    assert max(second.epochs())[2] > max(first.epochs())[2] > first.epochs()[0][2]
+    with readme_job(clone) as second:
+        await_epoch(second, replicas=2, after=stopped_in + 5)
+    assert min(epochs(second))[0] in (stopped_in, stopped_in + 1)
+    assert max(epochs(second))[2] > max(epochs(first))[2] > epochs(first)[0][2]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -93,7 +86,7 @@ def test_script_survives_a_kill_and_a_second_run_continues_with_its_weights(tmp_
 
     (tmp_path / "train.py").write_text(re.sub(r"(\.epochs\(|_epochs=)2", r"\g<1>3", script))
     with launched(tmp_path, DRIVER, "train.py") as launcher:
-        assert launcher.wait(DEADLINE_S) == 0, (tmp_path / "log").read_text()
+        launcher.finish()
     assert recorded("began") == saved
     first, second = recorded("left")
     assert first == second and first[0] > saved[0][0] and first[1] != saved[0][1]

@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
@@ -30,8 +29,8 @@ from fuzz.mutation import EDGE_VALUES, HEAVY, Mutator, frame_of, frames_of
 from procguard.errors import ProtocolError
 from procguard.wire.codec import WIRE, Codec
 from procguard.wire.messages import Beacon, HelloWanted, Incarnation, Participant, Token
+from tests.harness.process import REPOSITORY
 
-REPOSITORY = Path(__file__).parent.parent.parent
 SEED = 1
 INPUTS = 24_000
 

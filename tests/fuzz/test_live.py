@@ -9,18 +9,21 @@ import json
 import socket
 import subprocess
 import sys
-from pathlib import Path
 from random import Random
 
+import pytest
 import zmq
 
 from fuzz import zmtp
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S
 
-REPOSITORY = Path(__file__).parent.parent.parent
-DEADLINE_S = 120
+pytestmark = pytest.mark.slow
+
 SMALL = ("--frames=6000", "--strangers=100", "--storm=200", "--subscribers=50")
 
 
+@pytest.mark.chaos
 def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
     """The lighthouse must have no internal errors and bounded memory growth.
 
@@ -28,7 +31,7 @@ def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
     """
     command = [sys.executable, "-m", "fuzz.live", *SMALL, "--kills=1", "--members=2", "--rate=2000", "--json"]
     ran = subprocess.run(
-        command, cwd=REPOSITORY, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+        command, cwd=REPOSITORY, capture_output=True, text=True, timeout=LONG_DEADLINE_S, check=False
     )
     assert ran.stdout, ran.stderr
     report = json.loads(ran.stdout)
@@ -37,6 +40,7 @@ def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
     assert "crash, under the flood" in {case["name"] for case in report["cases"]}
 
 
+@pytest.mark.core
 def test_the_fuzzer_generates_varied_invalid_handshakes_with_and_without_a_valid_greeting() -> None:
     rng = Random(1)
     variants = {zmtp.invalid_handshake(rng) for _ in range(500)}
@@ -45,17 +49,20 @@ def test_the_fuzzer_generates_varied_invalid_handshakes_with_and_without_a_valid
     assert any(not words.startswith(zmtp.SIGNATURE) for words in variants)
 
 
+@pytest.mark.core
 def test_the_fuzzer_generates_varied_invalid_traffic_to_send_after_the_handshake() -> None:
     rng = Random(1)
     assert len({zmtp.invalid_traffic(rng) for _ in range(500)}) > 400
 
 
+@pytest.mark.core
 def test_zmtp_frames_use_a_one_byte_length_up_to_255_bytes_and_an_eight_byte_length_above() -> None:
     assert zmtp.frame(b"x" * 255) == b"\x00\xff" + b"x" * 255
     assert zmtp.frame(b"x" * 256) == b"\x02" + (256).to_bytes(8, "big") + b"x" * 256
     assert len(zmtp.GREETING) == 64
 
 
+@pytest.mark.core
 def test_a_real_zeromq_publisher_accepts_the_fuzzers_raw_socket_handshake_and_subscription() -> None:
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher:
         publisher.linger = 0

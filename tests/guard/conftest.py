@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from procguard.process.manager import ProcessManager
 from tests.guard.processes import MARK, EventRecorder, kill, pids_with_mark
+from tests.harness.waiting import until
 
 GRACE_S = 2.0
 """How long to wait for a test's processes to finish exiting before they count as leaked."""
@@ -22,9 +23,9 @@ def no_leaked_processes(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     mark = secrets.token_hex(8)
     monkeypatch.setenv(MARK, mark)
     yield
-    deadline = time.monotonic() + GRACE_S
-    while (left := pids_with_mark(mark)) and time.monotonic() < deadline:
-        time.sleep(0.005)
+    with suppress(AssertionError):
+        until(lambda: not pids_with_mark(mark), within_s=GRACE_S)
+    left = pids_with_mark(mark)
     for pid in left:
         kill(pid)
     assert not left, "the test has left processes behind"

@@ -11,8 +11,8 @@ from typing import Any
 from procguard.errors import UsageError
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.snapshot import GuardSnapshot, GuardStatus, RecoverySnapshot, WorkerSnapshot
+from tests.harness.waiting import DEADLINE_S
 
-DEADLINE_S = 30.0
 STARTED_AT = 1_700_000_000.0
 
 

@@ -6,24 +6,17 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from procguard.process.manager import Exit, ProcessManager, WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.orphans import find_by_token, tokens_of
 from procguard.system import proc
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
+from tests.harness.waiting import lines, until
 
 MARK = "TEST_OF_PROCESSES"
-DEADLINE_S = 60.0
-START_S = 3 * DEADLINE_S
-"""The deadline for a job to start. Beside other tests, its trainers' imports alone can take 45 s."""
-POLL_S = 0.005
-
-T = TypeVar("T")
 
 SLEEP_FOREVER = ["sleep", "1000"]
 IGNORES_TERM = ["sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.05; done"]
@@ -31,15 +24,6 @@ IGNORES_TERM = ["sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.05; do
 
 def python(code: str) -> list[str]:
     return [sys.executable, "-S", "-c", code]
-
-
-def until(look: Callable[[], T | None], what: str, within_s: float = DEADLINE_S) -> T:
-    """Poll ``look`` and return its first truthy result. Fail after the deadline."""
-    deadline = time.monotonic() + within_s
-    while not (answer := look()):
-        assert time.monotonic() < deadline, f"timed out waiting for: {what}"
-        time.sleep(POLL_S)
-    return answer
 
 
 def lives(pid: int) -> bool:
@@ -84,12 +68,8 @@ def process(
 def pids_in(file: Path, number: int = 1) -> list[int]:
     """Wait until ``file`` has at least ``number`` complete lines, and return them as PIDs."""
 
-    def look() -> list[int] | None:
-        text = file.read_text() if file.exists() else ""
-        lines = text.split("\n")[:-1]
-        return [int(line) for line in lines] if len(lines) >= number else None
-
-    return until(look, f"{number} pids in {file}")
+    until(lambda: len(lines(file)) >= number, f"{number} pids in {file}")
+    return [int(line) for line in lines(file)]
 
 
 def pids_with_mark(mark: str) -> list[int]:

@@ -8,23 +8,11 @@ import resource
 import signal
 import subprocess
 import sys
-import time
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from procguard.system.proc import find_stat
-
-DEADLINE_S = 30.0
-POLL_S = 0.005
-
-
-def until(condition: Callable[[], object], what: str = "it") -> None:
-    """Wait until ``condition`` is true. Fail after the deadline."""
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end, f"{what} did not happen within {DEADLINE_S} s"
-        time.sleep(POLL_S)
 
 
 def state_letter_of(pid: int) -> str | None:

@@ -13,6 +13,8 @@ import pytest
 
 from tests.cli.guards import Guard, worker
 
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+
 INDEPENDENT = {"stop_all_on_failure": False}
 SCRIPT = """
 trap 'echo signaled $0 >> events
@@ -61,6 +63,7 @@ def test_a_crashed_worker_is_restarted_while_a_command_waits_for_another_worker_
         assert guard.workers()["slow"]["restarts"] == 0
 
 
+@pytest.mark.core
 def test_shutdown_waits_for_a_worker_to_exit_before_stopping_the_worker_it_depends_on(tmp_path):
     workers = [slow_worker(tmp_path, "base"), slow_worker(tmp_path, "top", depends_on=["base"])]
     with Guard(tmp_path, workers) as guard:

@@ -28,8 +28,9 @@ from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.health.notify_socket import NotifySocket
 from procguard.process.manager import ProcessManager
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
-from tests.guard.programs import DEADLINE_S, WAIT, forked_child, process, until
-from tests.lighthouse.running import free_ports
+from tests.guard.programs import WAIT, forked_child, process
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S, until
 
 HELD_S = 30.0
 """Lifetime of a forked child. Code that waits for the child then fails the test instead of hanging."""
@@ -203,7 +204,7 @@ def test_a_dead_workers_pidfd_is_removed_from_the_epoll_set_despite_a_forked_chi
 
 
 def test_closing_a_zmq_server_frees_its_port_and_disconnects_clients_despite_a_forked_child() -> None:
-    first = ZmqLighthouseTransport("127.0.0.1", free_ports())
+    first = ZmqLighthouseTransport("127.0.0.1", reserve_ports())
     port = first.port
     with closing(socket.create_connection(("127.0.0.1", port), DEADLINE_S)) as worker:
         assert worker.recv(1) == b"\xff", "ZeroMQ's greeting"

@@ -24,13 +24,19 @@ from typing import Any
 
 import pytest
 
-from tests.cli.guards import REPOSITORY, Guard, environ_of, lines, lives, python, worker
-from tests.lighthouse.running import free_ports
+from tests.cli.guards import Guard, environ_of, python, worker
+from tests.guard.processes import lives
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import lines
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(8)]
 
 FAST_MONITORING = {"interval": 0.1, "heartbeat_timeout": 0.5}
 NO_STOP_ALL = {"stop_all_on_failure": False}
 
 
+@pytest.mark.core
 def test_one_workers_crash_restarts_all_workers_with_the_same_task_assignments(tmp_path: Path) -> None:
     workers = [worker("a", tasks=["s0", "s1"]), worker("b", tasks=["s2"])]
     with Guard(tmp_path, workers) as guard:
@@ -113,8 +119,9 @@ for n in range(10 ** 6):
 """
 
 
+@pytest.mark.core
 def test_a_worker_that_stops_sending_heartbeats_is_killed_and_restarted(tmp_path: Path) -> None:
-    port = free_ports()
+    port = reserve_ports()
     zmq = {"adapter_type": "zmq", "adapter_config": {"port_base": port}}
     entry = worker(
         "a",

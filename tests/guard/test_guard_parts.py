@@ -21,7 +21,7 @@ from procguard.guard.recovery.state import StateManager
 from procguard.process.exits import ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus
 from procguard.process.stop_signals import Terminal
-from tests.guard.programs import until
+from tests.harness.waiting import until
 
 
 class FailsToInitialize(MockCommunicationAdapter):

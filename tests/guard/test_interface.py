@@ -11,8 +11,7 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -32,8 +31,11 @@ from procguard.client import Heart
 from procguard.config import ConfigLoader
 from procguard.core import FailureHandler, HealthStatus, ProcessManager, ProcessMonitor, StateManager
 from procguard.errors import ConfigError, UsageError
-from tests.cli.guards import DEADLINE_S, REPOSITORY, TICK_S, Guard, lives, python
-from tests.lighthouse.running import free_ports
+from tests.cli.guards import Guard, python
+from tests.guard.processes import lives
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
 
 EVERY_KEY = """
 workers:
@@ -84,14 +86,6 @@ state: {state_file: procguard_state.json, auto_save: true}
 logging: {level: INFO, file: procguard.log, format: "%(asctime)s %(levelname)s %(message)s"}
 web: {enabled: false, host: 127.0.0.1, port: 8080}
 """
-
-
-def until(condition: Callable[[], Any], what: str) -> Any:
-    end = time.monotonic() + DEADLINE_S
-    while not (found := condition()):
-        assert time.monotonic() < end, what
-        time.sleep(TICK_S)
-    return found
 
 
 @pytest.fixture
@@ -388,7 +382,7 @@ def test_mock_adapter_accepts_commands_and_heartbeats_only_for_registered_worker
 
 def test_zmq_adapter_receives_heartbeats_from_the_client_library() -> None:
     heartbeats = threading.Event()
-    adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=5000)
+    adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=reserve_ports(), timeout=5000)
     adapter.set_heartbeat_callback(lambda worker_id: heartbeats.set())
     beats = "import time\nfrom procguard.client import beat\nwhile beat(): time.sleep(0.02)"
     with adapter:
@@ -403,7 +397,7 @@ def test_zmq_adapter_receives_heartbeats_from_the_client_library() -> None:
 
 def test_zmq_adapter_delivers_commands_to_a_worker_and_returns_its_reply() -> None:
     done: list[tuple[str, dict[str, Any]]] = []
-    adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=10_000)
+    adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=reserve_ports(), timeout=10_000)
     with adapter:
         adapter.register_worker("w0")
         place = adapter.environment("w0")

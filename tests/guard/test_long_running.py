@@ -16,7 +16,7 @@ from procguard.cli.guard_table import as_text, guard_lines
 from procguard.errors import ConfigError
 from procguard.guard import guard as guard_module
 from tests.cli.guards import Guard, worker
-from tests.guard.programs import until
+from tests.harness.waiting import until
 
 INDEPENDENT = {"recovery": {"stop_all_on_failure": False}, "monitoring": {"zombie_detection": False}}
 

@@ -16,7 +16,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.cli.guards import REPOSITORY, Guard, environ_of, lives, python, worker
+import pytest
+
+from tests.cli.guards import Guard, environ_of, python, worker
+from tests.guard.processes import MARK, lives
+from tests.harness.process import REPOSITORY
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
 
 LOGS_EVENTS = """
 import os, signal, sys, time
@@ -188,7 +194,7 @@ def start_on_terminal(guard: Guard, *wrapper: str) -> tuple[int, int]:
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(REPOSITORY)
-        os.environ["OWN_TEST_GUARD"] = guard.mark
+        os.environ[MARK] = guard.mark
         command = [*wrapper, sys.executable, "-m", "procguard.main", "--config", str(guard.config)]
         os.execvp(command[0], command)
     return pid, terminal

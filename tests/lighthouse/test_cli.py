@@ -21,7 +21,11 @@ from procguard.lighthouse.cli import main
 from procguard.wire.messages import Welcome
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 from tests.client.fakes import hello
-from tests.lighthouse.running import DEADLINE_S, Lighthouse, Running, free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S
+from tests.lighthouse.running import Lighthouse, Running
+
+pytestmark = pytest.mark.slow
 
 CLI = "procguard.lighthouse.cli"
 
@@ -42,6 +46,7 @@ def snapshot_of(lighthouse: Lighthouse) -> Snapshot:
 # --- startup and shutdown
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(signum: signal.Signals) -> None:
     with Running(CLI, "--port=0") as lighthouse:
@@ -51,9 +56,9 @@ def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(signum: s
         assert "notifications on port" in line
         assert "epoch" in line
         assert f"export PROCGUARD_LIGHTHOUSE=127.0.0.1:{port}" in lighthouse.error_line("In each trainer")
-        assert lighthouse.kill(signum) == 0
+        assert lighthouse.stop(signum) == 0
         assert lighthouse.rest_of_errors().endswith(f"Lighthouse stopped by {signum.name}")
-        assert lighthouse.output.get(timeout=DEADLINE_S) is None
+        assert lighthouse.stdout.text == ""
 
 
 def test_lighthouse_combines_settings_from_its_config_file_environment_and_flags(tmp_path: Path) -> None:
@@ -67,6 +72,7 @@ def test_lighthouse_combines_settings_from_its_config_file_environment_and_flags
         assert settings == (0.05, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
 
 
+@pytest.mark.core
 def test_every_config_key_has_a_flag_whose_help_shows_the_default() -> None:
     text = " ".join(CliRunner().invoke(main, ["--help"]).output.split())
     for key, field in LighthouseConfig.model_fields.items():
@@ -76,7 +82,7 @@ def test_every_config_key_has_a_flag_whose_help_shows_the_default() -> None:
 
 def test_json_log_format_writes_one_object_per_line_with_a_timestamp_level_and_event() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
-        assert lighthouse.kill(signal.SIGTERM) == 0
+        assert lighthouse.stop(signal.SIGTERM) == 0
         lines = [json.loads(line) for line in lighthouse.rest_of_errors().splitlines()]
     assert lines[-1]["event"] == "Lighthouse stopped by SIGTERM"
     assert all(line.keys() == {"ts", "level", "event"} for line in lines)
@@ -102,24 +108,25 @@ def test_torchft_flags_with_underscores_are_applied_and_tick_flags_are_logged_as
         "--quorum_tick_ms=100",
     ]
     with Lighthouse("--port=0", *flags, "--failure_tick_ms", "50").listening() as lighthouse:
-        (remark,) = [line for line in lighthouse.seen if "tick_ms" in line]
+        (remark,) = [line for line in lighthouse.stderr.text.splitlines() if "tick_ms" in line]
         assert "--quorum_tick_ms and --failure_tick_ms ignored" in json.loads(remark)["event"]
         assert isinstance(lighthouse.answer(hello(min_replicas=0)), Welcome)  # creates a job
         snapshot = snapshot_of(lighthouse)
         assert snapshot.settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
         assert [job.min_replicas for job in snapshot.jobs] == [2]
-        assert lighthouse.kill(signal.SIGTERM) == 0
+        assert lighthouse.stop(signal.SIGTERM) == 0
 
 
 def test_log_does_not_mention_ignored_tick_flags_if_none_were_passed() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
-        assert not [line for line in lighthouse.seen if "tick" in line]
+        assert not [line for line in lighthouse.stderr.text.splitlines() if "tick" in line]
 
 
 def test_a_torchft_tick_flag_whose_value_is_not_a_number_is_an_error() -> None:
     assert "is not a valid integer" in startup_error("--port=0", "--quorum_tick_ms=often")
 
 
+@pytest.mark.core
 def test_help_does_not_list_the_flags_that_exist_only_for_torchft_compatibility() -> None:
     shown = CliRunner().invoke(main, ["--help"]).output
     flags = [word for word in shown.split() if word.startswith("--")]
@@ -127,14 +134,14 @@ def test_help_does_not_list_the_flags_that_exist_only_for_torchft_compatibility(
 
 
 def test_lighthouse_listens_on_the_port_given_as_part_of_the_bind_address() -> None:
-    port = free_ports()
+    port = reserve_ports()
     with Running(CLI, f"--bind=127.0.0.1:{port}") as lighthouse:
         lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notifications on port {port + 1}")
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is not available")
 def test_binding_to_all_ipv6_interfaces_as_torchft_does_by_default_requires_the_insecure_flag() -> None:
-    port = free_ports()
+    port = reserve_ports()
     text = startup_error("--min_replicas=1", f"--bind=[::]:{port}")
     assert "bind = '::' (--bind) and insecure = False (default):" in text
     with Running(CLI, f"--bind=[::]:{port}", "--insecure") as lighthouse:
@@ -151,7 +158,7 @@ def test_lighthouse_keeps_serving_after_it_receives_garbage_bytes_or_an_http_req
                 client.sendall(greeting)
         lighthouse.error_line("HTTP")
         assert snapshot_of(lighthouse).jobs == ()
-        assert lighthouse.kill(signal.SIGTERM) == 0
+        assert lighthouse.stop(signal.SIGTERM) == 0
 
 
 # --- startup errors
@@ -160,7 +167,7 @@ def test_lighthouse_keeps_serving_after_it_receives_garbage_bytes_or_an_http_req
 def startup_error(*flags: str) -> str:
     """Run the lighthouse, assert that it exits with code 2 and no traceback, and return its stderr."""
     with Running(CLI, *flags) as lighthouse:
-        assert lighthouse.exit_code() == 2
+        assert lighthouse.wait() == 2
         text = lighthouse.rest_of_errors()
     assert "Traceback" not in text
     return text
@@ -205,7 +212,7 @@ def test_generation_number_increases_when_the_lighthouse_restarts_after_sigkill(
     """The generation number (``epoch``) distinguishes successive runs of the lighthouse."""
     flags = ("--port=0", f"--state-dir={tmp_path}")
     with Lighthouse(*flags).listening() as first:
-        assert first.kill(signal.SIGKILL) == -signal.SIGKILL
+        assert first.stop(signal.SIGKILL) == -signal.SIGKILL
     with Lighthouse(*flags).listening() as second:
         assert second.epoch > first.epoch
         assert snapshot_of(second).epoch == second.epoch
@@ -214,7 +221,7 @@ def test_generation_number_increases_when_the_lighthouse_restarts_after_sigkill(
 def test_a_corrupt_state_file_is_renamed_with_a_warning(tmp_path: Path) -> None:
     (tmp_path / "epoch.json").write_text("{", encoding="utf-8")
     with Lighthouse("--port=0", f"--state-dir={tmp_path}").listening() as lighthouse:
-        (warning,) = [line for line in lighthouse.seen if "epoch.json.broken" in line]
+        (warning,) = [line for line in lighthouse.stderr.text.splitlines() if "epoch.json.broken" in line]
     (kept,) = tmp_path.glob("epoch.json.broken-*")
     assert json.loads(warning)["level"] == "warning"
     assert str(tmp_path / "epoch.json") in warning
@@ -225,13 +232,15 @@ def test_lighthouse_warns_and_keeps_running_if_the_default_state_dir_cannot_be_c
     xdg_state_home: Path,
 ) -> None:
     xdg_state_home.touch()
-    with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
-        (warning,) = [line for line in lighthouse.seen if "without a state directory" in line]
+    with Lighthouse(f"--port={reserve_ports()}").listening() as lighthouse:
+        (warning,) = [
+            line for line in lighthouse.stderr.text.splitlines() if "without a state directory" in line
+        ]
         assert str(xdg_state_home) in warning
         snapshot_of(lighthouse)
 
 
 def test_name_of_the_default_state_dir_includes_the_port_number(xdg_state_home: Path) -> None:
-    with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
+    with Lighthouse(f"--port={reserve_ports()}").listening() as lighthouse:
         path = xdg_state_home / "procguard" / f"lighthouse-{lighthouse.port}" / "epoch.json"
         assert json.loads(path.read_text(encoding="utf-8"))["epoch"] == lighthouse.epoch

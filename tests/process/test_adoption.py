@@ -23,9 +23,12 @@ import pytest
 
 from procguard.process.manager import ExitKind, ProcessManager, WorkerState
 from procguard.system import proc
-from tests.guard.processes import SLEEP_FOREVER, EventRecorder, kill, live_pids_of, lives, pids_in, until
+from tests.guard.processes import SLEEP_FOREVER, EventRecorder, kill, live_pids_of, lives, pids_in
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
-REPOSITORY = Path(__file__).parent.parent.parent
+pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+
 GUARD = """
 import json, sys, time
 from procguard.process.manager import ProcessManager
@@ -63,6 +66,7 @@ def killed_guard(state: Path, **workers: dict[str, Any]) -> list[int]:
     return pids
 
 
+@pytest.mark.core
 def test_running_workers_are_adopted_and_not_started_twice(
     manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
@@ -185,6 +189,7 @@ def test_a_new_guard_kills_the_leftover_children_of_a_worker_that_died_while_uns
     assert not lives(child)
 
 
+@pytest.mark.core
 def test_closing_with_stop_false_leaves_the_worker_running_for_the_next_guard_to_adopt(
     tmp_path: Path,
 ) -> None:
@@ -226,6 +231,7 @@ def reapers() -> list[int]:
     return [pid for pid in children if b"reaper_program.py" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
+@pytest.mark.core
 def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER, "on_supervisor_death": "kill"})
     manager.start_worker("w0")

@@ -23,7 +23,7 @@ from procguard.process import log_file, log_position
 from procguard.process.log_file import LogFile
 from procguard.process.log_offsets import LogPart
 from procguard.process.manager import ProcessManager
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 ALL = 1 << 30
 CALLS_PER_ROTATION = 60

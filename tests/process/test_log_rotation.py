@@ -26,7 +26,8 @@ from procguard.process.log_rotation import (
     next_check_s,
 )
 from procguard.process.manager import ProcessManager
-from tests.guard.processes import EventRecorder, until
+from tests.guard.processes import EventRecorder
+from tests.harness.waiting import until
 
 SIZE_MAX = 64 << 10
 

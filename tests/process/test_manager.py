@@ -41,8 +41,8 @@ from tests.guard.processes import (
     lives,
     pids_in,
     python,
-    until,
 )
+from tests.harness.waiting import until
 
 
 def pid_of(manager: ProcessManager, worker_id: str = "w0") -> int:

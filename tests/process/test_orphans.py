@@ -20,8 +20,9 @@ from procguard.process import orphans
 from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, find_by_token, tokens_of
 from procguard.system import proc
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
-from tests.guard.processes import SLEEP_FOREVER, kill, lives, pids_in, process, until
+from tests.guard.processes import SLEEP_FOREVER, kill, lives, pids_in, process
 from tests.guard.programs import no_descriptor_left
+from tests.harness.waiting import until
 
 KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
 TOKEN = KEY + "f" * 16

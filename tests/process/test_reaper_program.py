@@ -17,7 +17,8 @@ from procguard.process import records
 from procguard.process.reaper import PROGRAM
 from procguard.system import proc
 from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
-from tests.guard.processes import SLEEP_FOREVER, lives, process, until
+from tests.guard.processes import SLEEP_FOREVER, lives, process
+from tests.harness.waiting import until
 
 KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
 TOKEN, NEWER = KEY + "a" * 16, KEY + "b" * 16

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,12 +11,13 @@ import pytest
 
 from procguard.process.health.notify_socket import socket_path
 from tests.guard.conftest import no_leaked_processes
+from tests.harness.job import Job
+from tests.harness.process import REPOSITORY, Subprocess
 from tests.remote_agent.fake_guard import FakeGuard
 
 __all__ = ["no_leaked_processes"]
 
-Launch = Callable[..., "subprocess.Popen[str]"]
-STOP_TIMEOUT_S = 60
+Launch = Callable[..., Subprocess]
 
 
 @pytest.fixture
@@ -34,27 +33,12 @@ def launch(tmp_path: Path, no_leaked_processes: None) -> Iterator[Launch]:
 
     Teardown stops each agent and its worker.
     """
-    launchers = []
 
-    def start(manager: FakeGuard, command: str, *options: str) -> subprocess.Popen[str]:
+    def start(manager: FakeGuard, command: str, *options: str) -> Subprocess:
         program = [sys.executable, "-m", "procguard.worker_launcher", "--worker-id", "w0"]
-        launcher = subprocess.Popen(
-            [*program, "--manager-url", manager.url, "--command", command, *options],
-            cwd=tmp_path,
-            text=True,
-            stderr=subprocess.PIPE,
-            env={
-                **os.environ,
-                "PYTHONPATH": str(Path(__file__).parents[2]),
-                "http_proxy": "http://nowhere:1",
-            },
-        )
-        launchers.append(launcher)
-        return launcher
+        words = *program, "--manager-url", manager.url, "--command", command, *options
+        return job.spawn(*words, stop_signal=signal.SIGTERM)
 
-    yield start
-    for launcher in launchers:
-        launcher.send_signal(signal.SIGTERM)
-        with launcher:
-            launcher.wait(STOP_TIMEOUT_S)
+    with Job(tmp_path, PYTHONPATH=REPOSITORY, http_proxy="http://nowhere:1") as job:
+        yield start
     assert not socket_path(tmp_path / "logs" / "w0.d").exists()

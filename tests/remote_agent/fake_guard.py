@@ -22,7 +22,7 @@ from procguard.process.remote_messages import (
     RemoteCommand,
     RemoteEvent,
 )
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 
 class FakeGuard:

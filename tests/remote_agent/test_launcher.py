@@ -16,9 +16,12 @@ import pytest
 
 from procguard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.process.remote_messages import CommandVerb, EventKind
-from tests.guard.processes import kill, lives, until
+from tests.guard.processes import kill, lives
+from tests.harness.waiting import until
 from tests.remote_agent.conftest import Launch
 from tests.remote_agent.fake_guard import FakeGuard
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
 
 COUNT_COMMAND = f"{sys.executable} -u count.py"
 """A command that prints consecutively numbered lines."""
@@ -49,6 +52,7 @@ def has_consecutive_numbers(log: bytes) -> bool:
     return bool(expected)
 
 
+@pytest.mark.core
 def test_agent_executes_stop_start_and_signal_commands_and_uploads_the_workers_output(
     guard: FakeGuard, launch: Launch
 ) -> None:

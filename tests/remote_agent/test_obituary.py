@@ -20,7 +20,7 @@ from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import Ack, Cause, CauseKind, Obituary, Process
 from procguard.wire.protocol import KIND_OF
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 KILLED = Exit(ExitKind.SIGNAL, signal="SIGKILL")
 

@@ -21,19 +21,23 @@ from pathlib import Path
 import pytest
 
 from procguard.process.exits import WorkerState
-from tests.guard.processes import MARK, kill, lives, pids_with_mark, until
-from tests.lighthouse.running import free_ports
+from tests.guard.processes import MARK, kill, lives, pids_with_mark
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
 
-REPOSITORY = Path(__file__).parents[2]
 PAGE = REPOSITORY / "docs" / "guides" / "remote-workers.md"
-DEADLINE_S = 60
 TRAIN = """
 import os, sys, time
 print("epochs", *sys.argv[1:], os.environ.get("COLOR", ""), os.getcwd(), flush=True)
 time.sleep(1000)
 """
 
-pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="the page uses curl: apt install curl")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("curl") is None, reason="the page uses curl: apt install curl"),
+    pytest.mark.sample(1),
+]
 
 
 class Clone:
@@ -42,7 +46,7 @@ class Clone:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.background: list[subprocess.Popen[bytes]] = []
-        self.port = free_ports()
+        self.port = reserve_ports()
         for name in ("start_manager.sh", "start_worker.sh", "scripts", "configs"):
             copy = shutil.copytree if (REPOSITORY / name).is_dir() else shutil.copy
             copy(REPOSITORY / name, directory / name)
@@ -123,6 +127,7 @@ def commands_by_section(page: str) -> dict[str, list[str]]:
     }
 
 
+@pytest.mark.core
 def test_startup_script_checks_for_every_runtime_dependency_in_pyproject_toml() -> None:
     """If ``scripts/find_python.sh`` omitted a dependency, it would accept an incomplete installation."""
     project = (REPOSITORY / "pyproject.toml").read_text()

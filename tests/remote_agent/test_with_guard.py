@@ -11,10 +11,14 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from procguard.process.spawn import environment_of
 from tests.cli.guards import Guard, python, worker
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
 from tests.remote_agent.conftest import Launch
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 REMOTE = "w0"
 """The ID of the remote worker."""
@@ -35,7 +39,7 @@ def test_crash_recovery_and_cli_commands_work_for_a_remote_worker_as_for_a_local
     The remote worker also takes over the crashed local worker's task (its assigned work item). The
     ``status``, ``logs``, ``restart`` and ``stop`` commands all work on the remote worker.
     """
-    port = free_ports()
+    port = reserve_ports()
     local_workers = [
         worker("local", python(PRINT_TASKS), tasks=["shard-0"]),
         worker("bystander", python(PRINT_TASKS), takes_tasks=False),
@@ -79,7 +83,7 @@ def test_lines_that_local_and_remote_python_workers_do_not_flush_reach_their_log
     tmp_path, launch, monkeypatch
 ):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
-    port, program = free_ports(), "import time; print('waiting for work'); time.sleep(1000)"
+    port, program = reserve_ports(), "import time; print('waiting for work'); time.sleep(1000)"
     sections = {"web": {"enabled": True, "port": port}, "monitoring": {"zombie_detection": False}}
     (tmp_path / "quiet.py").write_text(program)
     command = [sys.executable, str(tmp_path / "quiet.py")]

@@ -16,7 +16,9 @@ import pytest
 from sim.fleet import Fleet, run
 from sim.many import replay_line
 from sim.schedule import Fault, Kind, Schedule, mass_crash, one_hangs, schedule_of, undisturbed
-from tests.test_architecture import REPOSITORY
+from tests.harness.process import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 
 def schedule_with(*faults: Fault) -> Schedule:
@@ -35,6 +37,7 @@ def lines(schedule: Schedule) -> list[str]:
     return trace
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("first_seed", range(1, 31, 10))
 def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 10):
@@ -66,6 +69,7 @@ def test_delayed_quorum_request_does_not_make_the_lighthouse_reply_on_an_old_con
     assert run(schedule_of(1429, 2, 8)).violations == []
 
 
+@pytest.mark.core
 def test_run_without_faults_commits_training_steps_and_violates_no_invariant() -> None:
     result = run(schedule_with())
     assert result.violations == []
@@ -77,10 +81,12 @@ def test_thirty_simultaneous_crashes_are_all_reported() -> None:
     assert sum(" has ended: killed by SIGKILL" in line for line in trace) == 30
 
 
+@pytest.mark.core
 def test_member_that_hangs_temporarily_is_not_marked_as_failed() -> None:
     assert not [line for line in lines(one_hangs()) if " has ended" in line]
 
 
+@pytest.mark.core
 def test_crash_of_a_member_is_reported_within_10_ms_and_the_restarted_member_rejoins() -> None:
     trace = lines(schedule_with(fault(Kind.CRASH, "m01")))
     (over,) = [line for line in trace if " has ended" in line]
@@ -88,11 +94,13 @@ def test_crash_of_a_member_is_reported_within_10_ms_and_the_restarted_member_rej
     assert [line for line in trace if "m01" in line and "joined" in line and float(line.split()[0]) > 6.0]
 
 
+@pytest.mark.core
 def test_crash_of_a_members_monitor_process_does_not_mark_any_member_as_failed() -> None:
     """The monitor process is a helper process that watches a member and reports its exit."""
     assert not [line for line in lines(schedule_with(fault(Kind.LISTENER, "m01"))) if " has ended" in line]
 
 
+@pytest.mark.core
 def test_member_suspended_by_sigstop_is_marked_as_failed_and_rejoins_after_it_resumes() -> None:
     trace = lines(schedule_with(fault(Kind.STOP, "m01", length_s=3.0)))
     assert [line for line in trace if "process stopped (SIGSTOP)" in line]
@@ -108,6 +116,7 @@ def test_killing_and_restarting_the_lighthouse_marks_no_member_as_failed() -> No
         assert [line for line in trace if "starts with epoch" in line]
 
 
+@pytest.mark.chaos
 def test_same_seed_reproduces_a_run_exactly_across_processes_and_python_hash_seeds() -> None:
     code = """
 from sim.fleet import run

@@ -17,6 +17,8 @@ from sim.gray import HARMLESS, GrayKind
 from sim.mutants import run_mutant
 from sim.schedule import undisturbed, with_gray
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("gray_kind", GrayKind, ids=lambda gray_kind: gray_kind.name.lower())
 def test_only_the_faulty_replica_is_quarantined_and_all_replicas_train_afterward(gray_kind, monkeypatch):

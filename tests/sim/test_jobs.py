@@ -13,6 +13,8 @@ from sim.__main__ import main
 from sim.jobs.plan import Fault, JobPlan, Kind, Script, fixed_plan_of, plan_of
 from sim.jobs.run import run_job as run
 
+pytestmark = pytest.mark.slow
+
 
 def trace_of(plan):
     lines = []
@@ -37,6 +39,7 @@ def test_replicas_that_span_nodes_finish_without_a_restart_despite_a_temporary_f
     assert (trace.count("starts as"), trace.count("EXITS with 0")) == (4, 4)
 
 
+@pytest.mark.core
 def test_a_job_whose_ranks_are_all_killed_resumes_and_reports_the_number_of_lost_steps():
     kill = Fault(Kind.KILL_ALL_RANKS, step=7, delay_s=0.1)
     trace = trace_of(JobPlan(1, workers=2, script=Script(steps=9, save_every=4), faults=(kill,)))

@@ -12,7 +12,10 @@ from sim.fleet import Result, run
 from sim.invariants import Violation
 from sim.schedule import schedule_of
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.chaos
 def test_trace_option_prints_the_quorums_and_every_injected_fault() -> None:
     ran = CliRunner().invoke(front.main, ["--seed", "3", "--members", "3", "--trace"])
     assert ran.exit_code == 0
@@ -41,6 +44,7 @@ def test_seed_that_violates_an_invariant_is_printed_with_the_command_that_replay
     assert report["failures"][0]["replay"].endswith("--seed 4 --members 2-3 --trace")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("members", ["1-3", "4-2", "many"])
 def test_invalid_value_for_the_members_option_is_a_usage_error(members: str) -> None:
     assert CliRunner().invoke(front.main, ["--members", members]).exit_code == 2

@@ -16,6 +16,8 @@ import pytest
 
 from sim.mutants import MUTANTS, PACKAGE, Mutant, run_mutant
 
+pytestmark = pytest.mark.slow
+
 QUICK = (
     "an old answer is given to a new round",
     "a healing replica's gradient counts",
@@ -30,6 +32,7 @@ def names(source: str, context: type[ast.expr_context]) -> set[str]:
     return {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, context)}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
 def test_text_that_a_mutant_replaces_occurs_exactly_once_in_its_target_function(mutant: Mutant) -> None:
     module, _, qualified = mutant.where.partition(":")
@@ -46,6 +49,7 @@ def test_text_that_a_mutant_replaces_occurs_exactly_once_in_its_target_function(
     assert names(mutated, ast.Load) <= names(mutated, ast.Store) | names(source, ast.Load) | known_names
 
 
+@pytest.mark.core
 def test_there_are_at_least_twenty_mutants_with_unique_names() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 20
 

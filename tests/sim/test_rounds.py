@@ -9,6 +9,8 @@ import pytest
 
 from sim.rounds import Rounds
 
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+
 FOUND = (101, 105, 111, 277)
 """Regression seeds, each of which exposed a bug."""
 

@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,12 +17,13 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
 
 NODES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol", "squeue", "scancel")
 START_TIMEOUT_S = 30.0
-TICK_S = 0.05
+POLL_S = 0.05
 
 CONFIG = """\
 ClusterName=procguard
@@ -101,7 +101,7 @@ class Cluster:
         return done.stdout.strip()
 
     def start(self) -> None:
-        directory, ports = self.directory, _free_ports(1 + len(NODES))
+        directory, ports = self.directory, [reserve_ports() for _ in range(1 + len(NODES))]
         hostname = socket.gethostname().partition(".")[0]
         nodes = "\n".join(
             f"NodeName={name} NodeHostname={hostname} NodeAddr=127.0.0.1 Port={port} CPUs=8 State=UNKNOWN"
@@ -146,14 +146,12 @@ class Cluster:
         self._daemons.append(daemon)
 
     def _await(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not condition():
-            if time.monotonic() > deadline:
-                log = "\n".join(
-                    path.read_text(errors="replace")[-2000:] for path in self.directory.glob("*.out")
-                )
-                raise AssertionError(f"Slurm does not start:\n{log}")
-            time.sleep(TICK_S)
+        def logs() -> str:
+            return "\n".join(
+                path.read_text(errors="replace")[-2000:] for path in self.directory.glob("*.out")
+            )
+
+        until(condition, lambda: f"Slurm starts\n{logs()}", START_TIMEOUT_S, POLL_S)
 
     def lose(self, node: str) -> None:
         """Simulate a power failure of the node by killing its slurmd and everything that it started."""
@@ -198,13 +196,6 @@ class Cluster:
         for process in self._processes():
             with suppress(psutil.Error):
                 process.kill()
-
-
-def _free_ports(count: int) -> list[int]:
-    ports: set[int] = set()
-    while len(ports) < count:
-        ports.add(free_ports())
-    return list(ports)
 
 
 @contextmanager

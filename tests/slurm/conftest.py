@@ -6,17 +6,16 @@ import os
 import re
 import shutil
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY
-from tests.slurm.cluster import Cluster, missing, running
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
+from tests.slurm.cluster import POLL_S, Cluster, missing, running
 
-TICK_S = 0.1
 EXAMPLE = REPOSITORY / "examples" / "slurm"
 
 
@@ -28,7 +27,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-class Job:
+class SlurmJob:
     """A submitted Slurm job and its output."""
 
     def __init__(self, cluster: Cluster, directory: Path, *words: str, **variables: str) -> None:
@@ -51,12 +50,7 @@ class Job:
         return re.findall(rf"^(?:\[replica \d\] )?{pattern}", self.log, re.MULTILINE)
 
     def until(self, condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
-        deadline = time.monotonic() + within_s
-        while not condition():
-            assert time.monotonic() < deadline, (
-                f"timed out waiting for: {what}\n{self.shown('all')}\n{self.log}"
-            )
-            time.sleep(TICK_S)
+        until(condition, lambda: f"{what}\n{self.shown('all')}\n{self.log}", within_s, POLL_S)
 
     def shown(self, field: str) -> str:
         """Return a field of ``scontrol show job``, such as ``JobState``, or the whole text for "all"."""
@@ -97,7 +91,7 @@ class Job:
         raise AssertionError(f"task {task} has no {word}")
 
 
-Submit = Callable[..., Job]
+Submit = Callable[..., SlurmJob]
 
 
 @pytest.fixture
@@ -111,8 +105,8 @@ def submit(cluster: Cluster, directory: Path) -> Iterator[Submit]:
     """Yield ``submit(*sbatch_arguments, **environment)``. Teardown cancels the jobs."""
     jobs = []
 
-    def start(*words: str, **variables: str) -> Job:
-        jobs.append(Job(cluster, directory, *words, **variables))
+    def start(*words: str, **variables: str) -> SlurmJob:
+        jobs.append(SlurmJob(cluster, directory, *words, **variables))
         return jobs[-1]
 
     yield start

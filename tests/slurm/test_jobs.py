@@ -13,10 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.guard.processes import START_S, until
-from tests.lighthouse.running import REPOSITORY, Lighthouse
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S, until
+from tests.lighthouse.running import Lighthouse
 from tests.slurm.cluster import NODES, missing, running
-from tests.slurm.conftest import Job, Submit
+from tests.slurm.conftest import SlurmJob, Submit
+
+pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
 
 BEGINS = r"replica \d begins after step (\d+)"
 ENDS = r"replica (\d) ends after step (\d+), (\d+) lost, weights (\w+)"
@@ -29,14 +32,14 @@ while not os.path.exists("finished"):
 ENDLESS_JOB = ("train.sbatch", "--steps=1000000")
 
 
-def wait_until_training(job: Job, replicas: int) -> None:
+def wait_until_training(job: SlurmJob, replicas: int) -> None:
     """Wait for new log output that shows this many replicas training together."""
-    job.until(lambda: len(job.log_matches(BEGINS)) >= replicas, f"{replicas} replicas start", START_S)
+    job.until(lambda: len(job.log_matches(BEGINS)) >= replicas, f"{replicas} replicas start", LONG_DEADLINE_S)
     before = len(job.log)
     job.until(lambda: f", {replicas} replicas" in job.log[before:], f"{replicas} replicas train")
 
 
-def stopped(job: Job, replicas: int) -> tuple[str, list[int]]:
+def stopped(job: SlurmJob, replicas: int) -> tuple[str, list[int]]:
     """Wait until the replicas stop, and return their common last step and each one's lost steps."""
     job.until(lambda: len(job.log_matches(ENDS)) == replicas, f"{replicas} replicas end")
     _, steps, lost, weights = zip(*job.log_matches(ENDS), strict=True)
@@ -53,7 +56,7 @@ def test_preemption_signal_stops_all_replicas_at_the_same_step_and_the_requeued_
     step, lost = stopped(job, 3)
     assert max(lost) <= 1, "at most one step is lost"
     job.wait_for_requeue()
-    job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts", START_S)
+    job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts", LONG_DEADLINE_S)
     assert job.log_matches(BEGINS)[3] == step
     assert job.shown("Restarts") == "1"
     assert "eio_message_socket_accept" not in job.log, "a healthy job does not probe srun"
@@ -63,7 +66,7 @@ def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit)
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches(BEGINS)) == 4, "the worker restarts", START_S)
+    job.until(lambda: len(job.log_matches(BEGINS)) == 4, "the worker restarts", LONG_DEADLINE_S)
     wait_until_training(job, 3)
     job.process(2, "procguard-run").kill()
     wait_until_training(job, 2)
@@ -91,7 +94,7 @@ def test_two_slurm_tasks_on_one_node_train_as_two_replicas(submit: Submit) -> No
 
 def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     job = submit("--nodes=1", "train.sbatch", "--steps=200")
-    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends", START_S)
+    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends", LONG_DEADLINE_S)
     assert job.shown("ExitCode") == "0:0"
     assert {step for _, step, _, _ in job.log_matches(ENDS)} == {"200"}
 
@@ -135,6 +138,7 @@ def test_example_script_removes_the_completion_marker_file_of_an_earlier_run_at_
                 training.kill()
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: Submit) -> None:
     job = submit("--time=2", "--signal=USR1@30", *ENDLESS_JOB, PET_STOP_BEFORE_END="0")
@@ -144,6 +148,7 @@ def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: S
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_killing_one_nodes_slurmstepd_stops_its_processes_while_the_other_replicas_continue(
     submit: Submit,
@@ -171,12 +176,13 @@ def own():
         yield cluster
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_job_continues_after_losing_its_third_and_first_nodes_and_is_requeued_only_once_it_stops(
     own, directory
 ):
     """The job has three nodes, of which the first runs the batch script."""
-    job = Job(own, directory, *ENDLESS_JOB)
+    job = SlurmJob(own, directory, *ENDLESS_JOB)
     wait_until_training(job, 3)
     own.lose(NODES[2])
     job.until(lambda: job.shown("NumNodes") == "2", "Slurm detects the loss", within_s=120)
@@ -190,6 +196,7 @@ def test_job_continues_after_losing_its_third_and_first_nodes_and_is_requeued_on
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=120)
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.skipif(bool(missing()), reason=missing())
 def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before_slurm_detects_the_loss(
@@ -201,7 +208,7 @@ def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before
     slow = "        __import__('time').sleep(0 if Path('hurry').exists() else 0.1)\n"
     script.write_text(script.read_text().replace(held, held + slow))
     with running() as own:
-        job = Job(own, directory, "train.sbatch", "--steps=2000", SPARES="1")
+        job = SlurmJob(own, directory, "train.sbatch", "--steps=2000", SPARES="1")
         wait_until_training(job, 2)
         own.lose(NODES[0])
         wait_until_training(job, 2)
@@ -212,16 +219,20 @@ def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before
         assert (job.shown("Restarts"), (directory / "finished").exists()) == ("0", True)
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_job_without_a_checkpoint_directory_is_requeued_after_losing_its_first_node(own, directory):
     (directory / "train.py").write_text(GROUP, encoding="utf-8")
     step = "srun --no-kill --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 1 train.py"
-    job = Job(own, directory, "--nodes=3", "--no-kill", "--requeue", "--output=group.log", f"--wrap={step}")
+    job = SlurmJob(
+        own, directory, "--nodes=3", "--no-kill", "--requeue", "--output=group.log", f"--wrap={step}"
+    )
     job.until(lambda: len(job.log_matches("0 of 1")) == 3, "three nodes run")
     own.lose(NODES[0])
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=300)
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a_killed_worker(
     submit: Submit, directory: Path
@@ -234,7 +245,7 @@ def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a
     job = submit("replicas.sbatch")
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts", START_S)
+    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts", LONG_DEADLINE_S)
     wait_until_training(job, 3)
     job.signal("USR1")
     job.until(lambda: len(job.log_matches(f".*{ENDS}")) >= 3, "all replicas stop")

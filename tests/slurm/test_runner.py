@@ -5,14 +5,16 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
 from tests.slurm.cluster import Cluster
+
+pytestmark = pytest.mark.integration
 
 SCRIPT = """\
 #!/bin/bash
@@ -67,13 +69,6 @@ def start_runner(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
     for running in started:
         running.kill()
         running.wait()
-
-
-def until(there: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not there():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def test_runner_resubmits_a_killed_job_and_a_restarted_runner_monitors_the_jobs_to_completion(

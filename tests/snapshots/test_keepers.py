@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -20,16 +19,9 @@ from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.mirrors.schedule import targets
 from procguard.snapshots.mirrors.transfer import Hello, Offer, Reply
 from procguard.snapshots.slots import DATA_START, Index, snapshots_in
+from tests.harness.waiting import until
 
 SIZE = 3 << 19
-
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-    return result
 
 
 class Node:

@@ -18,7 +18,7 @@ from procguard.cli.failures import report
 from procguard.errors import UsageError
 from procguard.snapshots.inspection import checkpoints_at
 from procguard.snapshots.storage.locations import locate, storage_at
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 
 def launch(directory, host="node-1", cause="exited with code 1"):

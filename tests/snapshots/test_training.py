@@ -16,8 +16,9 @@ from procguard.errors import UsageError
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.storage.locations import locate
-from tests.adapters.torch.checkpointing.runs import assert_equals_reference, until
+from tests.adapters.torch.checkpointing.runs import assert_equals_reference
 from tests.adapters.torch.checkpointing.test_one_process import Crash, assert_same, crash_at, train
+from tests.harness.waiting import until
 
 
 def steps(place):

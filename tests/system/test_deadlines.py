@@ -163,7 +163,7 @@ _STEPS = st.lists(
 )
 
 
-@settings(derandomize=True, max_examples=300)
+@settings(max_examples=300)
 @given(_STEPS)
 def test_timeouts_expire_as_in_a_brute_force_model_under_random_operations(steps: list[tuple]) -> None:
     with pytest.MonkeyPatch.context() as patch:

@@ -13,7 +13,7 @@ from math import inf
 import pytest
 
 from procguard.system.event_loop import EventLoop
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 TURN_TIMEOUT_S = 10.0
 

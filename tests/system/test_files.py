@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from procguard.system.files import Locked, is_disk_full, lock_file, locked_folder, replace_file
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("use_fsync", [False, True])

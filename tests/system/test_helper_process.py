@@ -17,7 +17,7 @@ import pytest
 
 from procguard.system import helper_process
 from procguard.system.helper_process import HelperProcess
-from tests.guard.processes import until
+from tests.harness.waiting import until
 
 HELPER = """\
 import os, signal, sys, time

@@ -16,8 +16,8 @@ import pytest
 
 from procguard.system import logs as log_lines
 from procguard.system.logs import LineWriter, TextLines, log_file, log_output, printable
+from tests.harness.waiting import DEADLINE_S
 
-DEADLINE_S = 30.0
 LOGGER = logging.getLogger("procguard.lighthouse.test")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.lighthouse.running import REPOSITORY
+from tests.harness.process import REPOSITORY
 
 PROGRAM = """\
 import resource, subprocess

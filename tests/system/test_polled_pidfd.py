@@ -19,8 +19,9 @@ import pytest
 from procguard.system import proc
 from procguard.system.kernel_calls import pidfd_send_signal, pidfd_wait
 from procguard.system.polled_pidfd import poller
-from tests.cli.guards import Guard, lines, lives, worker
-from tests.guard.programs import until
+from tests.cli.guards import Guard, worker
+from tests.guard.processes import lives
+from tests.harness.waiting import lines, until
 
 PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
 
@@ -51,7 +52,7 @@ def test_emulated_pidfd_behaves_like_a_real_one(open_pidfd):
     until(lambda: poller.find(inode) is None, "the pipe is released")
 
 
-@pytest.mark.slow
+@pytest.mark.chaos
 def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(tmp_path):
     """The guard restarts a killed worker and kills the child process that the worker left behind.
 
@@ -77,6 +78,7 @@ def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(t
         assert guard.events("started", "a")[0]["text"] == f"adopted, pid {second['a']}"
 
 
+@pytest.mark.slow
 def test_procguard_run_restarts_a_failed_worker_when_pidfd_open_is_blocked():
     script = 'echo "attempt $TORCHELASTIC_RESTART_COUNT"; test "$TORCHELASTIC_RESTART_COUNT" = 1'
     run = [sys.executable, "-m", "procguard.agent", "--standalone", "--max-restarts=1", "--no-python"]

@@ -26,8 +26,9 @@ from procguard.system.proc import (
     read_stat,
     reaped_exit_status,
 )
-from tests.guard.processes import SLEEP_FOREVER, process, python, until
+from tests.guard.processes import SLEEP_FOREVER, process, python
 from tests.guard.programs import no_descriptor_left
+from tests.harness.waiting import until
 
 
 def stat_line(

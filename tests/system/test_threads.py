@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from procguard.system.threads import JobThread
-from tests.client.fakes import DEADLINE_S
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ import select
 import threading
 
 from procguard.system.wakeup import Wakeup
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 
 def is_readable(wakeup: Wakeup, timeout_s: float = 0.0) -> bool:

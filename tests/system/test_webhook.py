@@ -10,7 +10,7 @@ import pytest
 
 from procguard.system.network import webhook
 from procguard.system.network.webhook import Webhook
-from tests.guard.processes import until
+from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse
 from tests.lighthouse.trainer import Trainer
 

@@ -36,10 +36,9 @@ from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberT
 from procguard.transport.zmq.key_files import make_directory, read_member, read_server
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, ServerKeys, SingleKeyAllowList
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S, until
 from tests.transport.memory import MemoryNetwork
-
-DEADLINE_S = 30.0
 
 
 class MemoryWire:
@@ -83,11 +82,10 @@ class ZmqWire:
             transport.close()
 
     def _bind(self) -> ZmqLighthouseTransport:
-        """Bind below the ephemeral port range, so that no connection takes the ports before a restart."""
-        return ZmqLighthouseTransport("127.0.0.1", free_ports(), self.server_keys)
+        return ZmqLighthouseTransport("127.0.0.1", reserve_ports(), self.server_keys)
 
     def _rebind(self) -> ZmqLighthouseTransport:
-        return poll(self._try, bool) or pytest.fail("the port is still taken")
+        return poll(self._try, bool)
 
     def _try(self) -> ZmqLighthouseTransport | None:
         with suppress(UsageError):
@@ -140,15 +138,12 @@ def lighthouse(wire: Wire) -> LighthouseTransport:
 
 
 def poll(look, enough):
-    """Call ``look`` until its result satisfies ``enough`` or the deadline passes, and return the result."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not enough(found := look()) and time.monotonic() < deadline:
-        pass
-    return found
+    """Call ``look`` until its result satisfies ``enough`` and return the result."""
+    return until(lambda: [found] if enough(found := look()) else None)[0]
 
 
 def collect(wait: Callable[[float], object], take: Callable[[int], list], count: int) -> list:
-    """Return the next ``count`` items from ``take``, or fewer if the deadline passes."""
+    """Return the next ``count`` items from ``take``."""
     found: list = []
 
     def look() -> list:

@@ -16,27 +16,30 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
 import yaml
 
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, until
 from tests.web import browser as browsers
 
-REPOSITORY = Path(__file__).parent.parent.parent
 IMAGES = REPOSITORY / "docs" / "img"
 TRAIN = [sys.executable, str(REPOSITORY / "examples/train_digits.py"), "--steps=100000", "--step-time-ms=100"]
 EVALUATE = """
 import time
+from contextlib import suppress
 print("\\033[1mstep 1200\\033[0m: loading the checkpoint", flush=True)
 time.sleep(24)
 raise FileNotFoundError(2, "No such file or directory", "checkpoints/step-1200/model.npz")
 """
 EMBED = """
 import time
+from contextlib import suppress
 for batch in range(10 ** 6):
     print(f"{time.strftime('%H:%M:%S')} \\033[32mbatch {batch}\\033[0m: 64 documents embedded", flush=True)
     time.sleep(0.7)
@@ -72,7 +75,6 @@ manager.shutdown()
 """
 RUN_S = 100
 """The run time before the screenshots, which show about the last two minutes."""
-DEADLINE_S = 60
 
 
 @contextmanager
@@ -99,7 +101,7 @@ def python(code: str) -> list[str]:
 @contextmanager
 def cluster(directory: Path) -> Iterator[str]:
     """Start a training job on three simulated machines, and yield the URL of its dashboard."""
-    port, lighthouse = free_ports(), f"127.0.0.1:{free_ports()}"
+    port, lighthouse = reserve_ports(), f"127.0.0.1:{reserve_ports()}"
     url = f"http://127.0.0.1:{port}"
     workers: list[dict[str, Any]] = [
         {"worker_id": f"train-{k}", "command": TRAIN, "env": {"REPLICA_GROUP_ID": str(k)}} for k in (0, 1)
@@ -137,15 +139,13 @@ def cluster(directory: Path) -> Iterator[str]:
 
 def wait(holds: Any) -> None:
     """Poll until ``holds()`` is true, ignoring connection errors."""
-    until = time.monotonic() + DEADLINE_S
-    while True:
-        try:
-            if holds():
-                return
-        except httpx.TransportError:
-            pass
-        assert time.monotonic() < until
-        time.sleep(0.1)
+
+    def look() -> object:
+        with suppress(httpx.TransportError):
+            return holds()
+        return False
+
+    until(look, pause_s=0.1)
 
 
 def worker(url: str, name: str) -> dict[str, Any]:
@@ -201,13 +201,11 @@ def take_report(directory: Path, browser: Any) -> None:
         "--nnodes=3",
         "--local-addr=127.0.0.1",
     )
-    options = (f"--checkpoint-dir={report.parent}", f"--master-port={free_ports()}", str(script))
+    options = (f"--checkpoint-dir={report.parent}", f"--master-port={reserve_ports()}", str(script))
     with ExitStack() as machines:
         for host in ("node-1", "node-2", "node-3"):
             machines.enter_context(running(host, *command, *options, directory=directory / host))
-        deadline = time.monotonic() + 6 * DEADLINE_S
-        while not report.exists() and time.monotonic() < deadline:
-            time.sleep(1)
+        until(report.exists, "the report", 6 * DEADLINE_S)
     with browsers.page(browser, viewport={"width": 1200, "height": 960}, device_scale_factor=1.5) as page:
         command_line = (sys.executable, "-m", "procguard.main", "report", report.parent.name, "--html")
         report.write_bytes(subprocess.check_output(command_line, cwd=directory))  # for a relative path

@@ -24,9 +24,12 @@ from schemathesis.specs.openapi.checks import (
 
 from procguard.config.guard import WebConfig
 from procguard.web.server import WebServer
+from tests.harness.waiting import DEADLINE_S
 from tests.lighthouse.running import Running
 from tests.web.fake_remote import FakeRemote
 from tests.web.fake_site import FakePageGuard
+
+pytestmark = pytest.mark.slow
 
 CONFIG = """
 workers:
@@ -36,8 +39,6 @@ recovery: {max_recovery_attempts: 1000}
 web: {enabled: true, port: 0}
 state: {state_file: state.json}
 """
-DEADLINE_S = 60.0
-"""The request timeout. An unresponsive remote agent can block a request until its heartbeat times out."""
 CHECKS = [
     not_a_server_error,
     status_code_conformance,
@@ -58,7 +59,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     config.write_text(CONFIG)
     with Running("procguard.main", "--config", str(config)) as guard:
         yield guard.error_line("Web: ").partition("Web: ")[2].split()[0]
-        assert guard.kill(signal.SIGTERM) == 0
+        assert guard.stop(signal.SIGTERM) == 0
 
 
 def check_case(case: schemathesis.Case, url: str, use_existing_worker: bool) -> None:
@@ -85,6 +86,7 @@ def test_every_route_responds_to_20_generated_requests_as_the_openapi_schema_spe
     check_case(case, url, use_existing_worker)
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 @schema.given(use_existing_worker=st.booleans())
 @schema.parametrize()

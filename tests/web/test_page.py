@@ -21,14 +21,19 @@ from procguard.wire.snapshot_messages import MemberState, MemberView, RankView, 
 from tests.cli.guards import Guard, python, worker
 from tests.cli.incident_views import job
 from tests.guard import fake_guard
+from tests.harness.ports import reserve_ports
 from tests.keys import Keys
-from tests.lighthouse.running import Lighthouse, free_ports
+from tests.lighthouse.running import Lighthouse
 from tests.lighthouse.scenario import SETTINGS
 from tests.lighthouse.trainer import Trainer
 from tests.web import browser as browsers
 from tests.web.fake_site import FakePageGuard, SimulatedGuard, fake_site
 
-pytestmark = pytest.mark.skipif(bool(browsers.missing()), reason=browsers.missing())
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(bool(browsers.missing()), reason=browsers.missing()),
+    pytest.mark.sample(3),
+]
 
 NO_STOP_ALL = {"stop_all_on_failure": False}
 IDLE = {"zombie_detection": False}
@@ -56,7 +61,7 @@ for n in range(10 ** 6):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Guard, str]]:
     """Yield a guard with three workers, and its URL."""
-    port = free_ports()
+    port = reserve_ports()
     many = {"max_restarts": 100}
     workers = [
         worker("a", PRINTS_FOREVER, **many),
@@ -246,7 +251,7 @@ def test_the_state_column_does_not_overlap_the_host_column_on_a_laptop_screen(br
 def test_the_dashboard_reports_a_lost_connection_and_reconnects_when_the_guard_restarts(
     browser: Any, tmp_path: Path
 ) -> None:
-    port = free_ports()
+    port = reserve_ports()
     with Guard(tmp_path, [worker("a")], web={"enabled": True, "port": port}) as guard:
         guard.start()
         pid = guard.until_running("a")["a"]
@@ -270,7 +275,7 @@ def test_the_lighthouse_dashboard_lists_a_replica_and_the_kill_button_marks_it_a
     browser: Any, tmp_path: Path
 ) -> None:
     """The lighthouse serves the dashboard itself, without a guard."""
-    keys, port = Keys(tmp_path / "keys"), free_ports()
+    keys, port = Keys(tmp_path / "keys"), reserve_ports()
     patient = ("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
     flags = ("--port=0", f"--http-port={port}", f"--keys={keys.directory}", *patient)
     with Lighthouse(*flags, environ={"PROCGUARD_KEYS": str(keys.directory)}) as lighthouse:
@@ -290,6 +295,7 @@ def test_the_lighthouse_dashboard_lists_a_replica_and_the_kill_button_marks_it_a
             assert page.problems == []
 
 
+@pytest.mark.long
 @pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
 def test_frequent_status_updates_of_500_workers_keep_the_page_below_50_percent_cpu(browser: Any) -> None:
     """This measures the CPU time of the page's thread, so load from other processes does not inflate it."""

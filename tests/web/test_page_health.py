@@ -16,10 +16,13 @@ from procguard.admin.query import as_json
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.snapshot_messages import Snapshot
 from tests.cli.incident_views import stalled_job
-from tests.lighthouse.running import Lighthouse, free_ports
+from tests.harness.ports import reserve_ports
+from tests.lighthouse.running import Lighthouse
 from tests.lighthouse.scenario import SETTINGS
 from tests.web import browser as browsers
 from tests.web.fake_site import FakePageGuard, fake_site
+
+pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
 
 SAVED = SavedState(2.0, 30.0, 100, True)
 MARKUP = "<img src=x> CUDA error"
@@ -77,7 +80,7 @@ def test_the_dashboard_shows_a_stalled_jobs_throughput_plot_replica_states_and_s
 
 def test_a_real_job_is_shown_as_stalled_with_a_stack_trace_until_its_hung_replica_resumes(browser, tmp_path):
     (tmp_path / "train.py").write_text(TRAINER)
-    port = free_ports()
+    port = reserve_ports()
     flags = ("--port=0", f"--http-port={port}", "--stall-timeout-ms=2000", "--heartbeat-timeout-ms=5000")
     with Lighthouse(*flags).listening() as lighthouse, browsers.page(browser) as page, ExitStack() as stack:
         lighthouse.error_line("Web: ")

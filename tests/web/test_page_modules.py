@@ -15,6 +15,8 @@ from tests.guard.fake_guard import worker
 from tests.web import browser as browsers
 from tests.web.fake_site import fake_site
 
+pytestmark = pytest.mark.integration
+
 Call = Callable[..., Any]
 RED = {"color": 1}
 AT = 1000.0

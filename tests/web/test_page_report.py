@@ -10,6 +10,8 @@ from procguard.admin.report.totals import build_report
 from procguard.wire.feed_messages import EventKind
 from tests.web import browser as browsers
 
+pytestmark = pytest.mark.integration
+
 HOSTILE = [
     "</script><script>window.injected = 1</script>",
     '"><img src=x onerror="window.injected = 1">',

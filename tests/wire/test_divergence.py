@@ -24,7 +24,7 @@ from procguard.wire.divergence import (
 )
 from procguard.wire.messages import Divergence, Participant
 from tests.client.fakes import participant
-from tests.job import Job
+from tests.trainer_job import TrainerJob
 
 
 def reporting(name: str, *rank_checksums: int, healing_enabled: bool = True, **fields: int) -> Participant:
@@ -105,8 +105,9 @@ def test_a_replicas_checksum_combines_those_of_its_ranks_and_is_none_if_any_is_m
     )
 
 
+@pytest.mark.slow
 def test_real_trainers_detect_a_flipped_weight_bit_and_heal_the_replica(tmp_path: Path) -> None:
-    with Job(tmp_path) as job:
+    with TrainerJob(tmp_path) as job:
         trio = job.ensure_training("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
         # Wait for the initial healing to finish, because it would overwrite the flipped bit.
         job.await_training(*trio)

@@ -15,7 +15,6 @@ import pytest
 
 from procguard.errors import UsageError
 from tests.adapters.first_replica import KILLED, FirstReplica
-from tests.lighthouse.running import Lighthouse
 
 accelerate = pytest.importorskip("accelerate")
 
@@ -27,26 +26,20 @@ from torch.utils.data import DataLoader  # noqa: E402
 from procguard.adapters.accelerate import Accelerator, seeding, set_seed  # noqa: E402
 from procguard.adapters.torch.loop.guesses import schedule_counts_batches  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Accelerate and torch
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Accelerate and torch
 
 
 def exponential(sgd):
     return torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
 
 
-@pytest.fixture(scope="module")
-def lighthouse():
-    with Lighthouse("--port=0").listening() as running:
-        yield f"127.0.0.1:{running.port}"
-
-
 @pytest.fixture
-def setup(lighthouse, monkeypatch):
+def setup(lighthouse_address, monkeypatch):
     """Return a function that prepares a linear model on 12 samples in batches of 2, in a new job."""
     made = []
 
     def setup(kind=Accelerator, data=None, schedule=exponential, **options):
-        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse_address)
         monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
         accelerator = kind(cpu=True, **options)
         made.append(accelerator)

@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as lr  # noqa: E402
 
 from procguard.adapters.accelerate.schedule_length import schedule_length  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*`lr_scheduler.step\\(\\)`")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:.*`lr_scheduler.step\\(\\)`")]
 
 FINITE = {
     "linear": lambda sgd, n: lr.LinearLR(sgd, 1.0, 0.0, n),

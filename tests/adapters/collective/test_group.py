@@ -24,8 +24,9 @@ from procguard.adapters.collective import RingProcessGroup
 from procguard.adapters.collective import fenced_group as process_group
 from procguard.adapters.collective.ring import Payload, Ring
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until
+from tests.adapters.ranks import LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, connect_to, error_of, port_of, sockets
+from tests.harness.waiting import DEADLINE_S, until
 
 
 @pytest.fixture

@@ -20,8 +20,9 @@ from procguard.adapters.collective import RingProcessGroup
 from procguard.adapters.collective import rendezvous as collective_rendezvous
 from procguard.adapters.collective.links import Kind, QuorumConfig, greet
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
+from tests.adapters.ranks import LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, connect_to, error_of, is_closed_by_peer, port_of
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

@@ -20,8 +20,9 @@ from procguard.adapters.collective.links import Links, QuorumConfig
 from procguard.adapters.collective.ring import Payload, Ring, new_pool
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout
 from procguard.system.wakeup import Wakeup
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
+from tests.adapters.ranks import LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, error_of
+from tests.harness.waiting import DEADLINE_S
 
 DTYPES = ["float16", "float32", "float64", "int32", "int64"]
 EXPECTED = {

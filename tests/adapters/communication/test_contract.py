@@ -7,7 +7,6 @@ heartbeats. Each test runs once per implementation.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -17,8 +16,8 @@ from procguard.adapters import CommunicationAdapter, MockCommunicationAdapter, Z
 from procguard.client import Heart
 from procguard.errors import UsageError
 from procguard.process.remote_messages import REMOTE_VARIABLES
+from tests.harness.waiting import until
 
-DEADLINE_S = 20.0
 CommandHandler = Callable[[str, Mapping[str, Any]], Any]
 
 
@@ -74,21 +73,13 @@ def adapter(harness: Harness) -> CommunicationAdapter:
     return harness.adapter
 
 
-def eventually(look: Callable[[], Any]) -> Any:
-    """Poll ``look`` until its result is truthy or the deadline expires, and return the last result."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not (found := look()) and time.monotonic() < deadline:
-        time.sleep(0.005)
-    return found
-
-
 def connected(
     harness: Harness, worker_id: str, on_command: CommandHandler | None = None
 ) -> Callable[[], object]:
     """Register a worker, wait until it is connected, and return its heartbeat function."""
     harness.adapter.register_worker(worker_id)
     beat = harness.worker(worker_id, on_command)
-    assert eventually(lambda: worker_id in harness.adapter.connected_workers())
+    until(lambda: worker_id in harness.adapter.connected_workers())
     return beat
 
 
@@ -197,7 +188,7 @@ def test_a_workers_heartbeats_call_the_heartbeat_callback_with_its_id(harness, a
     heartbeats = []
     adapter.set_heartbeat_callback(heartbeats.append)
     beat = connected(harness, "a")
-    assert eventually(lambda: (beat(), heartbeats.count("a") >= 3)[1])
+    until(lambda: (beat(), heartbeats.count("a") >= 3)[1])
     assert set(heartbeats) == {"a"}
 
 
@@ -222,7 +213,7 @@ def test_an_exception_in_the_heartbeat_callback_is_logged_and_the_adapter_keeps_
 
     adapter.set_heartbeat_callback(failing_callback)
     beat = connected(harness, "a")
-    assert eventually(lambda: (beat(), len(heartbeats) >= 3)[1])
+    until(lambda: (beat(), len(heartbeats) >= 3)[1])
     assert adapter.send_command("a", "look") is True
     assert "heartbeat callback failed" in caplog.text
 
@@ -238,7 +229,7 @@ def test_sending_a_command_from_inside_the_heartbeat_callback_raises_a_usage_err
 
     adapter.set_heartbeat_callback(command_sending_callback)
     beat = connected(harness, "a")
-    assert eventually(lambda: (beat(), bool(refused))[1])
+    until(lambda: (beat(), bool(refused))[1])
     assert "use another thread" in refused[0]
 
 
@@ -255,7 +246,7 @@ def test_heartbeats_are_accepted_without_a_callback(harness, adapter):
 def test_a_connected_worker_still_receives_commands_after_it_is_registered_again(harness, adapter):
     connected(harness, "a", lambda command, arguments: "here")
     adapter.register_worker("a")
-    assert eventually(lambda: adapter.request("a", "look").result == "here")
+    until(lambda: adapter.request("a", "look").result == "here")
 
 
 def test_initialize_and_close_are_idempotent(harness, adapter):

@@ -49,8 +49,8 @@ from procguard.wire.snapshot_messages import (
     Snapshot,
     SnapshotRequest,
 )
-from tests.adapters.communication.test_contract import eventually
-from tests.job import Job
+from tests.harness.waiting import until
+from tests.trainer_job import TrainerJob
 
 SETTINGS = Settings(0.1, 1.0, 5.0, 0.3, 60.0)
 TIMED_OUT = Cause(CauseKind.HEARTBEAT_TIMEOUT)
@@ -94,7 +94,7 @@ class FakeTransport:
         with self.changed:
             self.jobs = jobs
             request_count = self.request_count
-        assert eventually(lambda: self.request_count >= request_count + 2)
+        until(lambda: self.request_count >= request_count + 2)
 
     def publish(self, message: Message) -> None:
         with self.changed:
@@ -175,7 +175,7 @@ def test_heartbeats_are_forwarded_only_for_workers_that_are_alive_and_registered
     harness.transport.set_jobs(
         job(member("a"), member("b", state=MemberState.FAILED), member("unregistered"))
     )
-    assert eventually(lambda: len(harness.heartbeats) >= 1)
+    until(lambda: len(harness.heartbeats) >= 1)
     assert set(harness.heartbeats) == {"a"}
     assert harness.adapter.connected_workers() == ["a"]
 
@@ -183,7 +183,7 @@ def test_heartbeats_are_forwarded_only_for_workers_that_are_alive_and_registered
 def test_no_more_heartbeats_are_forwarded_once_a_worker_stops_sending_them(harness: AdapterHarness) -> None:
     began = time.monotonic()
     harness.transport.set_jobs(job(member("a", beat_age_s=0.0)))
-    assert eventually(lambda: harness.heartbeats)
+    until(lambda: harness.heartbeats)
 
     def age_heartbeat() -> None:
         harness.transport.jobs = (job(member("a", beat_age_s=time.monotonic() - began + 5.0)),)
@@ -200,7 +200,7 @@ def test_no_more_heartbeats_are_forwarded_once_a_worker_stops_sending_them(harne
 def test_a_failure_seen_in_both_a_notification_and_a_poll_is_reported_once(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a")))
     harness.transport.publish(NoticeBatch(7, 1, (notice("a"), notice("unregistered"))))
-    assert eventually(lambda: harness.failures)
+    until(lambda: harness.failures)
     harness.transport.set_jobs(job(member("a", state=MemberState.FAILED), notices=[notice("a")]))
     assert harness.failures == [WorkerFailure("a", "heartbeat timed out", 77, "elsewhere")]
 
@@ -208,7 +208,7 @@ def test_a_failure_seen_in_both_a_notification_and_a_poll_is_reported_once(harne
 def test_a_failure_is_reported_from_polling_if_its_notification_was_missed(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a")))
     harness.transport.set_jobs(job(member("a", 2), notices=[notice("a")]))
-    assert eventually(lambda: harness.failures)
+    until(lambda: harness.failures)
     assert harness.failures == [WorkerFailure("a", "heartbeat timed out", 0, "")]
 
 
@@ -220,7 +220,7 @@ def test_failures_that_happened_before_the_adapter_started_are_not_reported(
     with harness.adapter:
         harness.transport.set_jobs(*harness.transport.jobs)
         harness.transport.publish(NoticeBatch(7, 2, (notice("b"),)))
-        assert eventually(lambda: harness.failures)
+        until(lambda: harness.failures)
         assert [failure.worker_id for failure in harness.failures] == ["b"]
 
 
@@ -234,7 +234,7 @@ def test_failures_caused_by_a_process_exit_are_not_forwarded_to_the_guard(
     """The guard detects process exits itself."""
     harness.transport.set_jobs(job(member("a"), member("b")))
     harness.transport.publish(NoticeBatch(7, 1, (notice("a", cause=Cause(kind)), notice("b"))))
-    assert eventually(lambda: harness.failures)
+    until(lambda: harness.failures)
     assert [failure.worker_id for failure in harness.failures] == ["b"]
 
 
@@ -249,7 +249,7 @@ def test_callback_exceptions_and_malformed_messages_do_not_stop_the_adapter(harn
         harness.transport.published.append(b"default\0\xc1")
     harness.transport.publish(NoticeBatch(7, 1, (notice("a"),)))
     harness.transport.set_jobs(job(member("a")))
-    assert eventually(lambda: harness.adapter.connected_workers() == ["a"])
+    until(lambda: harness.adapter.connected_workers() == ["a"])
 
 
 def test_sending_a_command_is_unsupported_and_the_error_suggests_the_zmq_adapter(
@@ -270,7 +270,7 @@ def test_the_replica_ids_option_maps_a_worker_id_to_its_name_at_the_lighthouse(
     harness = AdapterHarness(monkeypatch, replica_ids={"a": "group-0"}, job_id="train")
     with harness.adapter as adapter:
         harness.transport.set_jobs(job(member("group-0"), job_id="train"))
-        assert eventually(lambda: harness.heartbeats)
+        until(lambda: harness.heartbeats)
         assert set(harness.heartbeats) == {"a"}
         assert adapter.environment("a") == {
             "PROCGUARD_LIGHTHOUSE": "127.0.0.1:29510",
@@ -288,10 +288,10 @@ def test_heartbeats_and_failures_of_a_replica_are_reported_for_every_worker_mapp
     harness = AdapterHarness(monkeypatch, replica_ids={"a": "group-0", "b": "group-0"})
     with harness.adapter as adapter:
         harness.transport.set_jobs(job(member("group-0")))
-        assert eventually(lambda: set(harness.heartbeats) == {"a", "b"})
+        until(lambda: set(harness.heartbeats) == {"a", "b"})
         assert adapter.connected_workers() == ["a", "b"]
         harness.transport.publish(NoticeBatch(7, 1, (notice("group-0"),)))
-        assert eventually(lambda: harness.failures)
+        until(lambda: harness.failures)
         assert [(failure.worker_id, failure.pid) for failure in harness.failures] == [("a", 0), ("b", 0)]
         adapter.unregister_worker("a")
         assert adapter.connected_workers() == ["b"]
@@ -308,7 +308,7 @@ def test_an_unreachable_lighthouse_is_logged_and_retried(
         assert harness.adapter.connected_workers() == []
         harness.transport.answers = True
         harness.transport.set_jobs(job(member("a")))
-        assert eventually(lambda: harness.adapter.connected_workers() == ["a"])
+        until(lambda: harness.adapter.connected_workers() == ["a"])
     assert harness.transport.closed
 
 
@@ -323,7 +323,7 @@ def test_initialize_rejects_an_invalid_configuration(options: dict[str, Any]) ->
 
 def heartbeats_continue(harness: AdapterHarness) -> bool:
     before = len(harness.heartbeats)
-    return bool(eventually(lambda: len(harness.heartbeats) >= before + 10))
+    return bool(until(lambda: len(harness.heartbeats) >= before + 10))
 
 
 def workers_with_heartbeats(harness: AdapterHarness) -> set[str]:
@@ -352,8 +352,8 @@ def test_workers_do_not_hit_the_guards_heartbeat_timeout_during_a_lighthouse_out
     monitor.start()
     try:
         stop_answering(harness.transport)
-        until = time.monotonic() + 2 * timeout_s
-        assert eventually(lambda: failed or time.monotonic() > until)
+        end = time.monotonic() + 2 * timeout_s
+        until(lambda: failed or time.monotonic() > end)
         assert failed == []
     finally:
         monitor.stop()
@@ -418,7 +418,7 @@ def test_wait_ready_returns_false_without_blocking_after_the_lighthouse_connecti
 ) -> None:
     harness.transport.set_jobs(job(member("a"), quorum=["a"]))
     harness.transport.is_broken = True
-    assert eventually(lambda: harness.adapter.connected_workers() == [])
+    until(lambda: harness.adapter.connected_workers() == [])
     for _ in range(1000):
         assert harness.adapter.wait_ready(["a"], 0.0) is False
     assert harness.adapter.send_heartbeat("a") is True
@@ -512,6 +512,7 @@ def test_is_process_alive_detects_exits_only_on_the_local_machine() -> None:
 # --- end to end
 
 
+@pytest.mark.slow
 def test_the_adapter_reports_readiness_heartbeats_and_a_frozen_worker_in_a_real_training_job(
     tmp_path: Path,
 ) -> None:
@@ -521,7 +522,7 @@ def test_the_adapter_reports_readiness_heartbeats_and_a_frozen_worker_in_a_real_
     """
     heartbeats: set[str] = set()
     failures: list[WorkerFailure] = []
-    with Job(tmp_path, "--heartbeat-timeout-ms=2000") as training:
+    with TrainerJob(tmp_path, "--heartbeat-timeout-ms=2000") as training:
         adapter = LighthouseAdapter("127.0.0.1", training.port, timeout=20_000)
         adapter.set_heartbeat_callback(heartbeats.add)
         adapter.set_failure_callback(failures.extend)
@@ -531,9 +532,9 @@ def test_the_adapter_reports_readiness_heartbeats_and_a_frozen_worker_in_a_real_
             assert adapter.wait_ready(["a", "b"], 0.2) is False
             first, second = training.ensure_training("a", "b")
             assert adapter.wait_ready(["a", "b"], 20.0) is True
-            assert eventually(lambda: heartbeats == {"a", "b"})
+            until(lambda: heartbeats == {"a", "b"})
             second.inject_signal(signal.SIGSTOP)
-            assert eventually(lambda: failures)
+            until(lambda: failures)
             [failure] = failures
             assert (failure.worker_id, failure.pid) == ("b", second.pid)
             assert failure.host == os.uname().nodename

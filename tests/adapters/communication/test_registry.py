@@ -33,7 +33,7 @@ from procguard.config.guard import (
 )
 from procguard.config.worker import WorkerConfig
 from procguard.errors import ConfigError
-from tests.adapters.communication.test_contract import eventually
+from tests.harness.waiting import until
 
 MODULE = """
 from procguard.adapters import MockCommunicationAdapter, CommunicationAdapter
@@ -100,7 +100,7 @@ def test_a_worker_receives_the_configured_heartbeat_interval_when_it_connects_ov
     adapter = make(settings("zmq", port_base=0), monitoring=MonitoringConfig(interval=0.5))
     with adapter, closing(Heart(guard=adapter.environment("a")["PROCGUARD_GUARD"], worker_id="a")) as heart:
         adapter.register_worker("a")
-        assert eventually(lambda: heart.beat() and heart.connected)
+        until(lambda: heart.beat() and heart.connected)
         assert heart._welcome is not None
         assert heart._welcome.settings.heartbeat_interval_s == 0.5
         assert heart._welcome.settings.heartbeat_timeout_s == 10.0

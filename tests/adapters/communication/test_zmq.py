@@ -21,8 +21,8 @@ from procguard.process.health.monitor import ProcessMonitor
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.wire.guard_messages import GUARD, Answer, GuardMessage
 from procguard.wire.messages import Rejected
-from tests.adapters.communication.test_contract import DEADLINE_S, eventually
 from tests.client.fakes import hello
+from tests.harness.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_a_request_to_a_worker_that_has_disconnected_returns_an_error(
         connection.send(GUARD.encode(hello("a", job_id="guard")))
         receive_from(connection)
     gone = "worker 'a' is no longer connected"
-    assert eventually(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
+    until(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
 
 
 def test_a_request_to_a_registered_worker_that_never_connected_returns_an_error(
@@ -127,7 +127,7 @@ def test_close_fails_pending_requests(adapter: ZMQCommunicationAdapter) -> None:
 
     answers = []
     with Heart(blocking_handler, environ=adapter.environment("a")) as heart:
-        assert eventually(lambda: heart.connected)
+        until(lambda: heart.connected)
         asking = threading.Thread(target=lambda: answers.append(adapter.request("a", "save")))
         asking.start()
         begun.wait(DEADLINE_S)
@@ -187,7 +187,7 @@ class BreakableAdapter:
     def break_transport(self) -> None:
         self.opened[-1].broken = True
         self.opened[-1].wake()
-        assert eventually(lambda: not self.adapter.connected_workers())
+        until(lambda: not self.adapter.connected_workers())
 
 
 @pytest.fixture
@@ -213,8 +213,8 @@ def test_workers_do_not_hit_the_supervisors_heartbeat_timeout_after_the_transpor
     monitor.start()
     try:
         breakable.break_transport()
-        until = time.monotonic() + 2 * timeout_s
-        assert eventually(lambda: failed or time.monotonic() > until)
+        end = time.monotonic() + 2 * timeout_s
+        until(lambda: failed or time.monotonic() > end)
         assert failed == []
     finally:
         monitor.stop()
@@ -226,7 +226,7 @@ def test_after_the_transport_fails_the_adapter_generates_heartbeats_for_workers_
     """A worker that never connected gets none, and no heartbeat is reported after the adapter is closed."""
     breakable.break_transport()
     before = len(breakable.beats)
-    assert eventually(lambda: len(breakable.beats) >= before + 5)
+    until(lambda: len(breakable.beats) >= before + 5)
     assert set(breakable.beats) == {"a"}
     breakable.adapter.close()
     last = len(breakable.beats)
@@ -241,10 +241,10 @@ def test_after_the_transport_fails_a_worker_that_is_registered_again_gets_no_mor
     breakable.connect("b")
     breakable.break_transport()
     breakable.beats.clear()
-    assert eventually(lambda: breakable.beats.count("a") >= 2)
+    until(lambda: breakable.beats.count("a") >= 2)
     breakable.adapter.register_worker("a")
     breakable.beats.clear()
-    assert eventually(lambda: breakable.beats.count("b") >= 3)
+    until(lambda: breakable.beats.count("b") >= 3)
     # The round of heartbeats that was in progress may still include a, and ends with b.
     assert "a" not in breakable.beats[breakable.beats.index("b") :]
 

@@ -21,7 +21,7 @@ from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.auto import replaced_arguments
 from procguard.adapters.lightning.ddp_batches import DDPBatches
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Lightning and torch
 
 DATA = torch.linspace(-1, 1, 43)[:, None]
 

@@ -12,6 +12,8 @@ import torch
 
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, is_written
 
+pytestmark = pytest.mark.integration
+
 STATE = {"step": 3, "batches_committed": 70_000}
 
 

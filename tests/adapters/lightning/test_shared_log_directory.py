@@ -27,7 +27,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from procguard.adapters.lightning.internals import share_log_directory
 from procguard.adapters.lightning.log_directories import LogDirectories
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Lightning and torch
 
 
 @pytest.fixture(autouse=True)

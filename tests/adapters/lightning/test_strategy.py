@@ -23,7 +23,6 @@ import pytest
 from procguard.errors import UsageError
 from procguard.wire.messages import Cause
 from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
-from tests.lighthouse.running import Lighthouse
 
 if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
     pytest.skip("Lightning is not installed: pip install 'procguard[lightning]'", allow_module_level=True)
@@ -38,7 +37,7 @@ from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.internals import TrainingLoops
 from procguard.client import writer_election
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Lightning and torch
 
 SAMPLES = 30
 
@@ -86,15 +85,9 @@ def trainer(directory: Path, **arguments: Any) -> Any:
     return lightning.Trainer(accelerator="cpu", **(options | arguments))
 
 
-@pytest.fixture(scope="module")
-def lighthouse():
-    with Lighthouse("--port=0").listening() as running:
-        yield f"127.0.0.1:{running.port}"
-
-
 @pytest.fixture(autouse=True)
-def job(lighthouse, monkeypatch):
-    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+def job(lighthouse_address, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse_address)
     monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
 
 

@@ -22,7 +22,7 @@ from lightning.pytorch.callbacks import (
 
 from tests.adapters.lightning.test_strategy import LinearModel, batches, trainer
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Lightning and torch
 
 
 @pytest.mark.parametrize(

@@ -17,18 +17,20 @@ import pytest
 from procguard.snapshots import keeper
 from tests.adapters.table.runs import TIMEOUT, Record, Run
 from tests.adapters.table.task import STEPS, STEPS_PER_EPOCH, Recipe, reference
+from tests.adapters.table.wrong_results import OUTLASTS_ITS_PEER, WRONG_RESULTS
 
 EXPLICIT_FORM = re.compile(r"loader\.epochs\(|manager\.steps\(")
 EARLY, BOUNDARY, MIDDLE = 2, 2 * STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH + 1
 """Step counts: in the first epoch, after the second epoch, and in the third epoch."""
+OUTLASTING_WAIT_S = 15
 
 
 class Promise(Enum):
     EXPLICIT = "right, and no run warns about the loop"
     RIGHT = "right, with or without a warning"
-    RIGHT_WHILE_UNFINISHED = "right, or warned about in the first run if the job had finished"
+    RIGHT_WHILE_UNFINISHED = "right, or as in WRONG_RESULTS if the job had finished"
     """For a loop that asks for an epoch before it checks whether any is left."""
-    AMBIGUOUS = "right, or the first run warns and names the explicit form"
+    AMBIGUOUS = "right, or as in WRONG_RESULTS"
 
 
 class Script(NamedTuple):
@@ -84,17 +86,15 @@ def snapshot(at, script, directory, job):
     return [Slice(first, 0, at, "crashed"), Slice(second, start, STEPS)]
 
 
-def heal(at, script, directory, job):
+def heal(at, script, directory, job, wait_s=None):
     """Crash one of two replicas in the step after ``at``, and restart it while the other one waits."""
-    if script.promise is Promise.AMBIGUOUS and hints_in(alone := Run(fault="crash", at=at).execute(script)):
-        return [Slice(alone, 0, at, "crashed")]  # a loop that outlasts its peer would wait for a quorum
     with closing(job()) as replicas:
         start = partial(replicas.start, script, replicas=2, min_replica_size=2)
         survivor, crashed = start(0), start(1, fault="crash", at=at)()
-        restarted = start(1, seed=1)()
+        restarted = start(1, seed=1, wait_s=wait_s)()
         slices = [Slice(crashed, 0, at, "crashed"), Slice(restarted, at, STEPS)]
-        # After an error in the restarted replica, the survivor would wait until its timeout.
-        return [*slices, Slice(survivor(), 0, STEPS)] if restarted.end == "finished" else slices
+        # If the restarted replica went wrong, the survivor would wait until its timeout.
+        return slices if difference(slices, script.recipe) else [*slices, Slice(survivor(), 0, STEPS)]
 
 
 def join(caught_up_at, joins_at, script, directory, job):
@@ -150,12 +150,8 @@ MAIN_RESTARTS = (
 RESUMES = ("resume_in_first_epoch", "resume_mid_epoch", "resume_at_boundary")
 
 
-def cells(scripts, restarts, marks=lambda restart: ()):
-    return [
-        pytest.param(script, restart, id=f"{script.name}-{restart}", marks=marks(restart))
-        for script in scripts
-        for restart in restarts
-    ]
+def cells(scripts, restarts):
+    return [pytest.param(script, each, id=f"{script.name}-{each}") for script in scripts for each in restarts]
 
 
 def difference(slices, recipe):
@@ -175,15 +171,21 @@ def difference(slices, recipe):
 
 def check(script, restart, directory, job):
     """Run one cell. ``job()`` returns the ``Threads`` or ``Processes`` for a job with several replicas."""
-    slices = (RESTARTS | JOINS)[restart](script, directory / "checkpoints", job)
+    expected = WRONG_RESULTS.get(script.name, {}).get(restart)
+    options = {"wait_s": OUTLASTING_WAIT_S} if expected == OUTLASTS_ITS_PEER else {}
+    slices = (RESTARTS | JOINS)[restart](script, directory / "checkpoints", job, **options)
     problem = difference(slices, script.recipe)
     hints = [hints_in(each.record) for each in slices]
-    is_past_end = script.promise is Promise.RIGHT_WHILE_UNFINISHED and restart == "rerun_finished_job"
-    if (script.promise is Promise.AMBIGUOUS or is_past_end) and hints[0]:
+    if not (re.search(expected, problem or "") if expected else problem is None):
+        pytest.fail(
+            f"{problem or 'right'}\nExpected: {expected or 'right'}\nWarnings: {hints}", pytrace=False
+        )
+    assert len(set(hints[0])) == len(hints[0]), f"the first run repeated a warning: {hints[0]}"
+    if expected:
+        is_past_end = script.promise is Promise.RIGHT_WHILE_UNFINISHED and restart == "rerun_finished_job"
+        assert script.promise is Promise.AMBIGUOUS or is_past_end
+        assert hints[0], "the first run did not warn"
         assert difference(slices[:1], script.recipe) is None
-        assert len(set(hints[0])) == len(hints[0]), f"the first run repeated a warning: {hints[0]}"
-    elif problem is not None:
-        pytest.fail(f"{problem}\nExpected: {script.promise.value}\nWarnings: {hints}", pytrace=False)
     if script.promise is Promise.EXPLICIT:
         assert not any(hints)
         assert restart != "rerun_finished_job" or not slices[0].record.warnings

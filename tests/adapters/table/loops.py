@@ -9,8 +9,10 @@ A loop gets a *body*: an object with the script's ``manager`` and ``loader``, an
 The table combines ways to write a training loop with each front end and with restart points: a discarded
 step, a resume, a heal and a join, within an epoch and at its boundary. Each cell compares every update's
 samples and the final weights with plain PyTorch. ``loader.epochs(n)`` and ``manager.steps(n)`` must be right
-without a warning. A loop that ``loops.py`` marks as ambiguous may instead warn in its first run. Select cells
-with, for example, ``pytest tests/adapters/table -k 'range_with_next and resume'``.
+without a warning. ``wrong_results`` lists the cells that differ.
+
+``make test-all`` takes one restart point for each script. To select cells, run, for example,
+``pytest tests/adapters/table/test_prepare.py -k 'range_with_next and resume'``.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.adapters.table import task
-from tests.adapters.torch.jobs import Job
+from tests.adapters.torch.jobs import ForkedReplicas
 
 TIMEOUT = timedelta(seconds=60)
 POLL_S = 0.02
@@ -45,11 +45,17 @@ class Run:
 
     A script must set ``find_manager``. Only faults use it, so observing a script does not affect it.
     ``may_step(run)`` is called in each forward pass. If it returns False, the step is abandoned.
+    ``wait_s`` shortens the quorum timeout.
     """
 
-    def __init__(self, *, replicas=1, seed=0, fault=None, at=None, may_step=lambda run: True, **options):
+    def __init__(
+        self, *, replicas=1, seed=0, fault=None, at=None, may_step=lambda run: True, wait_s=None, **options
+    ):
         self.replicas, self._fault, self._at, self._may_step = replicas, fault, at, may_step
-        self.options = options | {"timeout": TIMEOUT, "quorum_timeout": TIMEOUT}
+        self.options = options | {
+            "timeout": TIMEOUT,
+            "quorum_timeout": timedelta(seconds=wait_s) if wait_s else TIMEOUT,
+        }
         self.batch_size = task.STEP_SIZE // replicas // int(os.environ.get("WORLD_SIZE", "1"))
         self.model = task.Model(seed, lambda: self._on_forward())  # noqa: PLW0108 - copies share the run
         self.find_manager = lambda: None
@@ -135,14 +141,14 @@ class Processes:
     """Like ``Threads``, for several ranks and for frameworks with global state. A crash is a SIGKILL."""
 
     def __init__(self, forkserver, lighthouse, directory, ranks=1):
-        self._job, self._ranks = Job(forkserver, lighthouse, directory), ranks
+        self._job, self._ranks = ForkedReplicas(forkserver, lighthouse, directory), ranks
 
     def start(self, script, replica, **options):
         ranks = self._job.start(script.name, replica, self._ranks, **options)
 
         def result():
             self._job.wait(ranks[:1])
-            if ranks[0].code == -signal.SIGKILL:
+            if ranks[0].returncode == -signal.SIGKILL:
                 self._job.kill(ranks)
             self._job.wait(ranks)
             return Record(**json.loads(ranks[0].log.with_suffix(".json").read_text()))

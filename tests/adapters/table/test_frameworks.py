@@ -18,15 +18,14 @@ from tests.adapters.table.cells import MIDDLE, RESTARTS, RESUMES, Slice, cells, 
 from tests.adapters.table.loops import script as make_script
 from tests.adapters.table.runs import Processes, Run
 from tests.adapters.table.task import STEPS
-from tests.forkserver import ForkServer
+from tests.harness.forkserver import ForkServer
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
-USUAL_RESTARTS = ("discard_last_step_of_epoch", "resume_mid_epoch", "resume_at_boundary", "heal_mid_epoch")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by the frameworks
 
 
 @pytest.fixture(scope="module")
 def forkserver():
-    with closing(ForkServer(with_frameworks.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+    with closing(ForkServer(with_frameworks.__name__)) as forkserver:
         yield forkserver
 
 
@@ -38,30 +37,27 @@ def reset_accelerate():
     GradientState._reset_state()
 
 
-def marks(restart):
-    """A heal needs three processes, so only ``make chaos`` runs all of them."""
-    return () if restart in USUAL_RESTARTS else pytest.mark.chaos
-
-
+@pytest.mark.sample(1, per="script")
 @pytest.mark.parametrize(
     ("script", "restart"),
-    cells(with_frameworks.SCRIPTS, RESTARTS, marks) + cells(with_frameworks.RESUME_SCRIPTS, RESUMES),
+    cells(with_frameworks.SCRIPTS, RESTARTS) + cells(with_frameworks.RESUME_SCRIPTS, RESUMES),
 )
 def test_cell(script, restart, tmp_path, request):
     def job():  # the fork server imports the frameworks again, so start it only for a heal
-        return Processes(*map(request.getfixturevalue, ("forkserver", "lighthouse")), tmp_path)
+        return Processes(*map(request.getfixturevalue, ("forkserver", "patient_lighthouse")), tmp_path)
 
     check(script, restart, tmp_path, job)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "script",
     [each for each in with_frameworks.SCRIPTS if re.search("(?i)accumulation|global_?batch", each.name)],
     ids=lambda script: script.name,
 )
-def test_a_large_error_is_caught_by_default(script, forkserver, lighthouse, tmp_path):
+def test_a_large_error_is_caught_by_default(script, forkserver, patient_lighthouse, tmp_path):
     options = {"replicas": 2, "min_replica_size": 2, "checkpoint_dir": "checkpoints"}
-    with closing(Processes(forkserver, lighthouse, tmp_path)) as job:
+    with closing(Processes(forkserver, patient_lighthouse, tmp_path)) as job:
         started = job.start(script, 0, **options), job.start(script, 1, fault="corrupt", at=MIDDLE, **options)
         records = [wait() for wait in started]
     assert difference([Slice(each, 0, STEPS) for each in records], script.recipe) is None

@@ -10,10 +10,10 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.table import with_prepare
-from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, RESUMES, cells, check
+from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, RESUMES, Promise, cells, check
 from tests.adapters.table.runs import Processes, Threads
 from tests.adapters.table.with_prepare import BODY_SCRIPTS, JOIN_SCRIPTS, LOOP_SCRIPTS, RESUME_SCRIPTS
-from tests.forkserver import ForkServer
+from tests.harness.forkserver import ForkServer
 
 WITH_TWO_RANKS = (
     "prepare-epochs-MethodBeforeZeroGrad",
@@ -28,28 +28,34 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*`lr_scheduler.step\\(\\)`")
 
 @pytest.fixture(scope="module")
 def forkserver():
-    with closing(ForkServer(with_prepare.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+    with closing(ForkServer(with_prepare.__name__)) as forkserver:
         yield forkserver
 
 
-def marks(restart):
-    if restart in ("resume_twice", "heal_in_last_step"):
-        return pytest.mark.chaos
-    return () if restart == "resume_mid_epoch" else pytest.mark.slow
+@pytest.mark.sample(1, per="script")
+@pytest.mark.parametrize(
+    ("script", "restart"),
+    cells(LOOP_SCRIPTS, RESTARTS)
+    + cells(BODY_SCRIPTS, MAIN_RESTARTS)
+    + cells(RESUME_SCRIPTS, RESUMES)
+    + cells(JOIN_SCRIPTS, JOINS),
+)
+@pytest.mark.slow
+def test_cell(script, restart, tmp_path, patient_lighthouse):
+    check(script, restart, tmp_path, partial(Threads, patient_lighthouse))
 
 
 @pytest.mark.parametrize(
-    ("script", "restart"),
-    cells(LOOP_SCRIPTS, RESTARTS, marks)
-    + cells(BODY_SCRIPTS, MAIN_RESTARTS, marks)
-    + cells(RESUME_SCRIPTS, RESUMES, marks)
-    + cells(JOIN_SCRIPTS, JOINS, marks),
+    "script",
+    [each for each in LOOP_SCRIPTS if each.promise is not Promise.AMBIGUOUS],
+    ids=lambda script: script.name,
 )
-def test_cell(script, restart, tmp_path, lighthouse):
-    check(script, restart, tmp_path, partial(Threads, lighthouse))
+def test_loop_resumes_within_an_epoch(script, tmp_path):
+    check(script, "resume_mid_epoch", tmp_path, None)
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("script", "restart"),
     cells(
@@ -57,5 +63,5 @@ def test_cell(script, restart, tmp_path, lighthouse):
         ["heal_mid_epoch", "heal_at_boundary"],
     ),
 )
-def test_cell_with_two_ranks_per_replica(script, restart, tmp_path, forkserver, lighthouse):
-    check(script, restart, tmp_path, partial(Processes, forkserver, lighthouse, tmp_path, ranks=2))
+def test_cell_with_two_ranks_per_replica(script, restart, tmp_path, forkserver, patient_lighthouse):
+    check(script, restart, tmp_path, partial(Processes, forkserver, patient_lighthouse, tmp_path, ranks=2))

@@ -19,7 +19,7 @@ from tests.adapters.table.cells import Promise, Script
 from tests.adapters.table.loops import LOOPS, script
 from tests.adapters.table.runs import run_forked
 from tests.adapters.table.task import EPOCHS, STEP_SIZE, STEPS, Recipe
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 
 def arguments(run):

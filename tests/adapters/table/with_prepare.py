@@ -11,7 +11,7 @@ from tests.adapters.table import task
 from tests.adapters.table.cells import Promise
 from tests.adapters.table.loops import LOOPS, script
 from tests.adapters.table.runs import run_forked
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 
 class Usual:

@@ -13,7 +13,7 @@ from procguard.adapters.torch.gradients import ddp
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import replica, weights, whole_mesh
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 WIDTH = 128
 

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.fleet import lighthouse
-from tests.adapters.torch.jobs import Job
-from tests.forkserver import ForkServer
+from tests.adapters.torch.jobs import ForkedReplicas
+from tests.harness.forkserver import ForkServer
 
 
 @cache
 def shared_forkserver():
-    return ForkServer("tests.adapters.torch.programs", environ={"OMP_NUM_THREADS": "1"})
+    return ForkServer("tests.adapters.torch.programs")
 
 
 def close_forkserver():
@@ -35,16 +34,12 @@ def pytest_unconfigure():
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    """Yield the forkserver and the address of a running lighthouse."""
-    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    forkserver = shared_forkserver()
-    with lighthouse(*long_timeouts) as address:
-        yield forkserver, address
+def cluster(patient_lighthouse):
+    """Return the forkserver and the address of a running lighthouse."""
+    return shared_forkserver(), patient_lighthouse
 
 
 @pytest.fixture
 def job(cluster, tmp_path):
-    job = Job(*cluster, tmp_path)
-    yield job
-    job.kill()
+    with ForkedReplicas(*cluster, tmp_path) as job:
+        yield job

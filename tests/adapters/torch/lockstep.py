@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import torch
 
-DEADLINE_S = 120
+from tests.harness.waiting import LONG_DEADLINE_S
 
 
 class Replica:
@@ -94,7 +94,7 @@ class Lockstep:
         """Wait for the other replicas' threads at a barrier, and let them run in the meantime."""
         self._turn.release()
         try:
-            self._barrier.wait(DEADLINE_S)
+            self._barrier.wait(LONG_DEADLINE_S)
         finally:
             self._turn.acquire()
 

@@ -36,7 +36,7 @@ from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.errors import UsageError
 from tests.adapters.torch import reference
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of, token_losses
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 
 def replica():

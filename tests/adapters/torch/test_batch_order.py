@@ -29,7 +29,7 @@ class State(NamedTuple):
     """A linked list of the samples of each committed step, newest first: ``(samples, learned)``."""
 
 
-class Job:
+class Simulation:
     """Simulated replicas that join and leave. The real ``recovery_plan`` selects which train or heal."""
 
     def __init__(self, random: Random) -> None:
@@ -102,7 +102,7 @@ class Job:
 def test_each_sample_is_trained_on_once_per_epoch_while_replicas_randomly_join_leave_and_crash() -> None:
     longest = 0
     for seed in range(SCHEDULES):
-        job = Job(Random(seed))
+        job = Simulation(Random(seed))
         try:
             for number in range(1, ROUNDS):
                 job.round(number)

@@ -16,21 +16,22 @@ from procguard.adapters.torch.gradients.bucket import buckets_of, pad  # noqa: E
 from procguard.adapters.torch.gradients.launch_order import LaunchOrder  # noqa: E402
 from tests.adapters.torch import reference  # noqa: E402
 from tests.adapters.torch.bucket_programs import Shuffled  # noqa: E402
-from tests.adapters.torch.jobs import Job  # noqa: E402
-from tests.forkserver import ForkServer  # noqa: E402
+from tests.adapters.torch.jobs import ForkedReplicas  # noqa: E402
+from tests.harness.forkserver import ForkServer  # noqa: E402
+
+pytestmark = pytest.mark.sample(1)
 
 
 @pytest.fixture(scope="module")
 def forkserver():
-    with closing(ForkServer("tests.adapters.torch.bucket_programs", environ={})) as forkserver:
+    with closing(ForkServer("tests.adapters.torch.bucket_programs")) as forkserver:
         yield forkserver
 
 
 @pytest.fixture
-def job(cluster, forkserver, tmp_path):
-    job = Job(forkserver, cluster[1], tmp_path)
-    yield job
-    job.kill()
+def job(forkserver, patient_lighthouse, tmp_path):
+    with ForkedReplicas(forkserver, patient_lighthouse, tmp_path) as job:
+        yield job
 
 
 @pytest.mark.slow

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 
@@ -27,7 +29,7 @@ def test_survivors_of_a_killed_replica_get_correct_allreduce_averages_without_a_
     ]
     results = job.results(survivors)
     job.wait([victim])
-    assert victim.code == -9
+    assert victim.returncode == -9
     for averages in results:
         # The kill may also abort the preceding step, if a survivor had not finished it yet.
         before = averages.count([1.0, 1.0])

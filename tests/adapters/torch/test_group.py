@@ -14,7 +14,6 @@ import warnings
 from collections.abc import Iterator
 from concurrent.futures import wait
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,10 +28,13 @@ from procguard.adapters.torch.groups.group import (  # noqa: E402
     ProcessGroupNCCL,
     TorchProcessGroup,
 )
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until  # noqa: E402
+from tests.adapters.ranks import LONG, assert_works  # noqa: E402
 from tests.adapters.torch_ranks import Ranks  # noqa: E402
-
-REPOSITORY = Path(__file__).parent.parent.parent.parent
+from tests.harness.process import REPOSITORY  # noqa: E402
+from tests.harness.waiting import (  # noqa: E402
+    DEADLINE_S,
+    until,
+)
 
 
 @pytest.fixture

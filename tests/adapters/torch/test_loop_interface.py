@@ -18,7 +18,6 @@ import pytest
 from procguard.client.healing import stream as state_stream
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
-from tests.client.fakes import DEADLINE_S
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
@@ -29,6 +28,7 @@ from procguard.adapters.torch import (  # noqa: E402
     Optimizer,
     OptimizerWrapper,
 )
+from tests.harness.waiting import DEADLINE_S  # noqa: E402
 from tests.replicas import ReplicaSet  # noqa: E402
 
 # --- Manager collectives and futures ---

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import math
-from itertools import combinations, pairwise, product
+from itertools import pairwise, product
 
 import pytest
 
@@ -17,6 +17,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.torch import reference  # noqa: E402
 from tests.adapters.torch.jobs import require_fsdp2  # noqa: E402
+
+pytestmark = pytest.mark.slow
 
 PARAMETER_GRID = {
     "mode": ["plain", "ddp", "fsdp", "tp"],
@@ -33,21 +35,6 @@ EXTRA_CASES = [
 ]
 
 
-def rows():
-    """Return all combinations of the test parameters.
-
-    A subset that covers every pair of values runs by default. The rest have the ``chaos`` marker.
-    """
-    pairs = {row: set(combinations(enumerate(row), 2)) for row in product(*PARAMETER_GRID.values())}
-    uncovered, subset = set().union(*pairs.values()), list(EXTRA_CASES)
-    while uncovered:
-        subset.append(max(pairs, key=lambda row: len(pairs[row] & uncovered)))
-        uncovered -= pairs[subset[-1]]
-    return [
-        pytest.param(*row, marks=() if row in subset else pytest.mark.chaos) for row in [*pairs, *EXTRA_CASES]
-    ]
-
-
 def assert_weights(actual, expected, tolerance=1e-5):
     assert isinstance(actual, list), actual
     torch.testing.assert_close(torch.tensor(actual), expected, rtol=0, atol=tolerance)
@@ -58,7 +45,8 @@ def in_order(steps):
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
-@pytest.mark.parametrize(tuple(PARAMETER_GRID), rows())
+@pytest.mark.sample(3)
+@pytest.mark.parametrize(tuple(PARAMETER_GRID), [*product(*PARAMETER_GRID.values()), *EXTRA_CASES])
 def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
 ):
@@ -68,7 +56,7 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     survivor = job.start("kill_and_rejoin", 0, **options)
     victim = job.start("kill_and_rejoin", 1, dies=True, **options)
     job.wait(victim[-1:])
-    assert victim[-1].code == -9, job.logs()
+    assert victim[-1].returncode == -9, job.logs()
     job.kill(victim)
     results = job.results(survivor + job.start("kill_and_rejoin", 1, **options))
 
@@ -90,6 +78,8 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     assert all(each["weights"] == results[0]["weights"] and not each["diverged"] for each in results)
 
 
+@pytest.mark.sample(1)
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("mode", "ranks", "micro_batches_per_step", "per_token_loss", "asynchronous"),
     [
@@ -97,9 +87,9 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
         # With one micro-batch per step, one of the two replicas gets no samples
         ("plain", 1, 1, True, False),
         ("fsdp", 2, 3, True, False),
-        pytest.param("plain", 2, 3, True, True, marks=pytest.mark.chaos),
-        pytest.param("ddp", 2, 3, False, False, marks=pytest.mark.chaos),
-        pytest.param("tp", 2, 3, True, False, marks=pytest.mark.chaos),
+        ("plain", 2, 3, True, True),
+        ("ddp", 2, 3, False, False),
+        ("tp", 2, 3, True, False),
     ],
 )
 def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_and_a_rejoin(
@@ -114,7 +104,7 @@ def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_a
     survivor = job.start("fixed_batch", 0, ranks, **options)
     victim = job.start("fixed_batch", 1, ranks, dies=True, **options)
     job.wait(victim[-1:])
-    assert victim[-1].code == -9, job.logs()
+    assert victim[-1].returncode == -9, job.logs()
     job.kill(victim)
     results = job.results(survivor + job.start("fixed_batch", 1, ranks, **options))
 
@@ -129,12 +119,14 @@ def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_a
         assert_weights(result["weights"], expected)
 
 
+@pytest.mark.sample(1)
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("mode", "ranks"),
     [
         ("plain", 1),
-        pytest.param("fsdp", 2, marks=pytest.mark.chaos),
-        pytest.param("tp", 2, marks=pytest.mark.chaos),
+        ("fsdp", 2),
+        ("tp", 2),
     ],
 )
 def test_parquet_shards_train_on_each_sample_once_although_a_replica_is_killed_and_rejoins(job, mode, ranks):
@@ -148,7 +140,7 @@ def test_parquet_shards_train_on_each_sample_once_although_a_replica_is_killed_a
     survivor = job.start("parquet_stream", 0, ranks, mode=mode)
     victim = job.start("parquet_stream", 1, ranks, mode=mode, dies=True)
     job.wait(victim[-1:])
-    assert victim[-1].code == -9, job.logs()
+    assert victim[-1].returncode == -9, job.logs()
     job.kill(victim)
     results = job.results(survivor + job.start("parquet_stream", 1, ranks, mode=mode))
 
@@ -166,13 +158,14 @@ def commits_of(result):
     return [attempt["committed"] for attempt in result["attempts"]]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("mode", "ranks"),
     [
         ("plain", 2),
         ("fsdp", 2),
-        pytest.param("ddp", 2, marks=pytest.mark.chaos),
-        pytest.param("plain", 1, marks=pytest.mark.chaos),
+        ("ddp", 2),
+        ("plain", 1),
     ],
 )
 def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode, ranks):
@@ -226,6 +219,7 @@ def test_skip_bad_batches_skips_a_batch_that_always_gives_nan_gradients(job):
     assert job.run("bad_sample", skips=True) == [[*range(8), *range(12, 24)]]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("with_loader", [True, False])
 def test_a_job_resumed_from_a_sharded_checkpoint_matches_one_process(job, with_loader):
     require_fsdp2()

@@ -10,6 +10,8 @@ from procguard.adapters.torch import prepare  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.repeat_programs import ODD_SAMPLE, ODD_STEP, STEPS, reference  # noqa: E402
 
+pytestmark = pytest.mark.sample(4)
+
 slow = pytest.mark.slow
 BLAME = "computed wrong gradients"
 
@@ -80,7 +82,7 @@ def test_a_replica_that_is_always_wrong_exits_if_it_cannot_be_quarantined(job):
     healthy, faulty = start(job, 2, **options)
     for next_options in (options, {}):  # a restart on the same device, and then a replacement
         job.wait(faulty)
-        assert faulty[0].code == 94, job.logs()
+        assert faulty[0].returncode == 94, job.logs()
         faulty = job.start("repeat_programs.train", 1, replicas=2, **next_options)
     assert_state(job.results(healthy + faulty), reference(STEPS))
 

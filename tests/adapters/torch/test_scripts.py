@@ -12,7 +12,9 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.torch import scripts  # noqa: E402
-from tests.guard.processes import until  # noqa: E402
+from tests.harness.waiting import until  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(8)]
 
 chaos = pytest.mark.chaos
 
@@ -24,7 +26,7 @@ def with_kill(job, script, ranks=1, **options):
     """
     survivor, victim = (job.start(f"scripts.{script}", each, ranks, **options) for each in (0, 1))
     job.wait(victim[:1])
-    assert victim[0].code == -9, job.logs()
+    assert victim[0].returncode == -9, job.logs()
     job.kill(victim)
     restarted = job.start(f"scripts.{script}", 1, ranks, **options)
     return survivor, restarted
@@ -103,6 +105,7 @@ def test_both_replicas_raise_an_error_that_names_the_state_key_if_one_keeps_dive
     assert "heals again" in restarted[0].log.read_text()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("fault", ["own rate", "own noise"])
 def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
     for result in job.run("scripts.faulty", 2, fault=fault):
@@ -152,8 +155,8 @@ def test_a_gan_that_schedules_updates_with_builtin_enumerate_warns_and_then_rais
     The error suggests ``loader.enumerate()``.
     """
     survivor, restarted = with_kill(job, "gan", index="own")
-    until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has exited")
-    (result,) = job.results([each for each in survivor + restarted if each.code == 0][:1])
+    until(lambda: any(each.returncode == 0 for each in survivor + restarted), "a replica has exited")
+    (result,) = job.results([each for each in survivor + restarted if each.returncode == 0][:1])
     assert "loader.enumerate()" in result["rejected"] and "enumerate(loader) begins again" in job.logs()
 
 

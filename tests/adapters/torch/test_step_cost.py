@@ -13,7 +13,7 @@ from procguard.adapters.torch import DistributedDataParallel, prepare  # noqa: E
 from procguard.adapters.torch.checkpointing.generators import FrequentReader  # noqa: E402
 from procguard.adapters.torch.gradients.norms import Summarizer  # noqa: E402
 from tests.adapters.torch.cost_programs import GLOBAL_BATCH, Routed  # noqa: E402
-from tests.adapters.torch.jobs import Job  # noqa: E402
+from tests.adapters.torch.jobs import ForkedReplicas  # noqa: E402
 from tests.adapters.torch.test_ddp import RecordingManager  # noqa: E402
 
 CALLS_MAX = {1: 650, 2: 1030}
@@ -23,11 +23,8 @@ CALLS_PER_BUCKET_MAX = 160
 @pytest.fixture
 def counts(cluster, tmp_path):
     def counts(replicas, **options):
-        job = Job(*cluster, tmp_path)
-        try:
+        with ForkedReplicas(*cluster, tmp_path) as job:
             return job.run("cost_programs.counts", replicas, count=replicas, **options)[0]
-        finally:
-            job.kill()
 
     return counts
 
@@ -39,7 +36,9 @@ def test_one_process_has_no_bucket_no_collective_and_no_call_per_tensor(counts, 
     assert few["calls"] <= CALLS_MAX[1]
 
 
-@pytest.mark.parametrize("has_unused", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.parametrize("has_unused", [False, True])
 def test_the_calls_and_collectives_of_two_replicas_grow_only_with_the_buckets(counts, has_unused):
     few, many = (counts(2, layers=each, has_unused=has_unused) for each in (2, 75))
     split = counts(2, layers=75, bucket_bytes=2200, has_unused=has_unused)
@@ -52,6 +51,7 @@ def test_the_calls_and_collectives_of_two_replicas_grow_only_with_the_buckets(co
     assert many["calls"] == few["calls"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(("replicas", "ranks"), [(1, 1), (3, 1), (2, 2)])
 def test_weights_match_one_process_if_the_order_and_use_of_layers_change(job, replicas, ranks, set_to_none):

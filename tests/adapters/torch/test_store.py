@@ -25,7 +25,11 @@ from procguard.adapters.torch.groups import group as torch_group  # noqa: E402
 from procguard.adapters.torch.groups import store as torch_store  # noqa: E402
 from procguard.adapters.torch.groups.store import await_ranks, sync_stores  # noqa: E402
 from tests.adapters import ring_ranks, torch_ranks  # noqa: E402
-from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until  # noqa: E402
+from tests.adapters.ranks import LONG, assert_works  # noqa: E402
+from tests.harness.waiting import (  # noqa: E402
+    DEADLINE_S,
+    until,
+)
 
 
 @pytest.fixture

@@ -24,8 +24,13 @@ from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
 from procguard.adapters.torch.data.stream_plan import Position, Report, StepPlan  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
-from tests.adapters.torch.lockstep import DEADLINE_S, Lockstep  # noqa: E402
-from tests.lighthouse.running import REPOSITORY  # noqa: E402
+from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
+from tests.harness.process import REPOSITORY  # noqa: E402
+from tests.harness.waiting import (  # noqa: E402
+    LONG_DEADLINE_S,
+)
+
+pytestmark = pytest.mark.sample(1)
 
 
 class Numbers(IterableDataset):
@@ -127,6 +132,7 @@ def job_of(dataset, batch_size=2, workers=0, **options):
     return Lockstep(loader)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.chaos)])
 def test_each_sample_is_committed_once_per_epoch_under_random_failures(schedules):
     """Covers kills, restarts, idle replicas, failed collectives, and steps that only some replicas commit."""
@@ -221,7 +227,7 @@ def test_a_multiprocessing_child_exits_cleanly_while_its_loader_workers_are_stil
 
     jobs, trainer = [], multiprocessing.get_context("fork").Process(target=train)
     trainer.start()
-    trainer.join(DEADLINE_S)
+    trainer.join(LONG_DEADLINE_S)
     code = trainer.exitcode
     trainer.kill()
     assert code == 0
@@ -254,6 +260,7 @@ class StateInIterator(IterableDataset):
         return Countdown(40)
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
 def test_a_stateful_data_loader_yields_each_sample_of_chained_datasets_once():
     stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader

@@ -7,8 +7,7 @@ import signal
 import threading
 
 from procguard.adapters.torchelastic.stop_signals import on_stop_signal
-
-DEADLINE_S = 60
+from tests.harness.waiting import DEADLINE_S
 
 
 def test_sigterm_runs_the_callback_and_a_forked_child_does_not_inherit_the_wakeup_fd() -> None:

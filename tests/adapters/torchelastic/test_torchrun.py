@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
@@ -22,7 +21,10 @@ pytest.importorskip("torch")
 from procguard.adapters.torchelastic import create
 from procguard.errors import UsageError
 from tests.adapters.torchelastic.peer_script import CONNECT_TO_PEERS
-from tests.lighthouse.running import REPOSITORY, Lighthouse, Running
+from tests.harness.process import REPOSITORY
+from tests.lighthouse.running import Running
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 WORKER_S = 120.0
 """Starting torch can take half a minute on a loaded machine."""
@@ -49,10 +51,9 @@ socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT
 """
 
 
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    with Lighthouse("--port=0") as lighthouse:
-        yield lighthouse.listening().address
+@pytest.fixture
+def address(lighthouse_address: str) -> str:
+    return lighthouse_address
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +89,7 @@ class Agent(Running):
 
     def worker_of(self, size: int) -> str:
         """Wait for a worker with this world size, and return its group rank."""
-        while (line := self.output.get(timeout=WORKER_S)) is not None:
+        for line in self.stdout:
             if line.startswith(f"up {size} "):
                 _, _, _, world_size, self.group_rank, self.restarts, *_ = line.split()
                 assert world_size == str(size)
@@ -98,10 +99,10 @@ class Agent(Running):
     def kill_all(self) -> None:
         """Send SIGKILL to the agent and its workers, to simulate the loss of a machine."""
         try:
-            children = psutil.Process(self._process.pid).children()
+            children = psutil.Process(self.pid).children()
         except psutil.NoSuchProcess:
             return
-        self.send(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         for child in children:
             with suppress(psutil.Error):
                 if "train" in " ".join(child.cmdline()):
@@ -126,7 +127,7 @@ def test_the_job_continues_after_a_node_fails_and_admits_a_replacement(
         assert other.worker_of(1) == "0"
         with start() as third:
             assert (other.worker_of(2), third.worker_of(2)) == ("0", "1")
-            third.send(signal.SIGTERM)
+            third.send_signal(signal.SIGTERM)
             assert other.worker_of(1) == "0"
         assert other.restarts == "0"
 
@@ -139,7 +140,7 @@ def test_a_worker_failure_restarts_all_nodes_and_increments_their_restart_count(
         for restarts in ("0", "1"):
             assert {node.worker_of(2) for node in nodes} == {"0", "1"}
             assert {node.restarts for node in nodes} == {restarts}
-        assert [node.exit_code() for node in nodes] == [0, 0]
+        assert [node.wait() for node in nodes] == [0, 0]
 
 
 @pytest.mark.chaos
@@ -154,10 +155,9 @@ def test_a_finished_node_exits_with_an_error_if_the_other_node_is_killed_while_s
     nodes = [Agent(address, verbose, "saver", "2", "train_save.py") for _ in range(2)]
     with nodes[0], nodes[1]:
         saver, other = sorted(nodes, key=lambda node: node.worker_of(2))
-        while "Local worker group finished" not in other.errors.get(timeout=WORKER_S):
-            pass
+        other.expect("Local worker group finished")
         saver.kill_all()
-        assert other.exit_code() == 1
+        assert other.wait() == 1
 
 
 def test_a_run_without_an_rdzv_id_is_rejected(address: str) -> None:
@@ -167,6 +167,7 @@ def test_a_run_without_an_rdzv_id_is_rejected(address: str) -> None:
         create(RendezvousParameters("procguard", address, "none", 1, 1))
 
 
+@pytest.mark.core
 def test_a_fatal_worker_failure_closes_the_rendezvous_with_the_node_name_rank_and_exit_code() -> None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 

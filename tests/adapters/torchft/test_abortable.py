@@ -30,8 +30,7 @@ from procguard.adapters.torchft.abortable import (
     create_store_client,
     make_abortable,
 )
-
-DEADLINE_S = 60
+from tests.harness.waiting import DEADLINE_S
 
 
 class FakeWork:

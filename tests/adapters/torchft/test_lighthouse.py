@@ -24,8 +24,8 @@ from procguard.admin.query import Observer
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import decode
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
-from tests.guard.programs import until
-from tests.lighthouse.running import closed_port
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
 
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
@@ -187,10 +187,10 @@ def test_two_clients_with_the_same_replica_id_count_as_one_quorum_member(
 
 
 def test_creating_a_client_raises_for_an_unreachable_or_malformed_lighthouse_address() -> None:
-    with closed_port() as port:
-        message = rf"no lighthouse answered at 127.+ within 0\.05 s: .* port {port} "
-        with pytest.raises(RuntimeError, match=message):
-            LighthouseClient(f"http://127.0.0.1:{port}", connect_timeout=SHORT)
+    port = reserve_ports()
+    message = rf"no lighthouse answered at 127.+ within 0\.05 s: .* port {port} "
+    with pytest.raises(RuntimeError, match=message):
+        LighthouseClient(f"http://127.0.0.1:{port}", connect_timeout=SHORT)
     with pytest.raises(RuntimeError, match="'garbage::' is not an address"):
         LighthouseClient("garbage::", connect_timeout=SHORT)
 

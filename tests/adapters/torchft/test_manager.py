@@ -24,8 +24,9 @@ import pytest
 from procguard.adapters.torchft import LighthouseServer, ManagerClient, ManagerServer, QuorumResult
 from procguard.adapters.torchft.rank_member import last_known_member
 from procguard.client.membership import membership
+from tests.harness.ports import reserve_ports
 from tests.keys import Keys
-from tests.lighthouse.running import Lighthouse, closed_port
+from tests.lighthouse.running import Lighthouse
 
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
@@ -287,7 +288,8 @@ def test_invalid_manager_arguments_are_rejected(
 
 
 def test_creating_a_manager_server_raises_if_the_lighthouse_is_unreachable(groups: Groups) -> None:
-    with closed_port() as port, pytest.raises(RuntimeError, match="no lighthouse answered"):
+    port = reserve_ports()
+    with pytest.raises(RuntimeError, match="no lighthouse answered"):
         groups.start("a", lighthouse_addr=f"http://127.0.0.1:{port}", connect_timeout=SHORT)
 
 

@@ -14,7 +14,7 @@ import torch
 import transformers
 
 from procguard.adapters.transformers import ProcGuardTrainer
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 QUIET = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
 WORDS = ["pad", "end", *(f"w{index}" for index in range(30))]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import importlib.util
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
 from benchmarks import fleet
-from tests.adapters.torch.jobs import Job
-from tests.forkserver import ForkServer
+from tests.adapters.torch.jobs import ForkedReplicas
+from tests.harness.forkserver import ForkServer
+
+pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
 
 if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
     pytest.skip("Transformers is not installed", allow_module_level=True)
@@ -27,7 +29,7 @@ def servers():
     environ = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
     timeouts = "--heartbeat-timeout-ms", "60000", "--thread-heartbeat-timeout-ms", "60000"
     with (
-        closing(ForkServer("tests.adapters.transformers.programs", environ=environ)) as server,
+        closing(ForkServer("tests.adapters.transformers.programs", **environ)) as server,
         fleet.lighthouse(*timeouts) as address,
     ):
         yield server, address
@@ -35,14 +37,9 @@ def servers():
 
 @pytest.fixture
 def new_job(servers, tmp_path):
-    @contextmanager
     def new(name):
         (tmp_path / name).mkdir(exist_ok=True)
-        job = Job(*servers, tmp_path / name)
-        try:
-            yield job
-        finally:
-            job.kill()
+        return ForkedReplicas(*servers, tmp_path / name)
 
     return new
 

@@ -19,7 +19,10 @@ from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.errors import UsageError
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers and torch
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+]  # raised by Transformers and torch
 
 ROWS = [{"x": torch.tensor([at / 16])} for at in range(16)]
 

@@ -24,7 +24,7 @@ from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.sample_order import Layout, TorchrunOrder
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
 
 
 class LikeTorchrun(ProcGuardTrainer):

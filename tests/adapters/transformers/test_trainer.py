@@ -25,7 +25,6 @@ from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 from procguard.wire.messages import Cause
 from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
-from tests.lighthouse.running import Lighthouse
 from tests.replicas import LONG, ReplicaSet
 
 # Avoids importing them, which takes seconds
@@ -49,7 +48,10 @@ from procguard.adapters.transformers.internals import dump_progress, load_progre
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.client import writer_election
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers and torch emit unrelated warnings
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+]  # Transformers and torch emit unrelated warnings
 
 SAMPLES = 30
 KEEPS_BEST = {
@@ -121,15 +123,9 @@ class Trainer(ProcGuardTrainer):  # type: ignore[misc]
         super()._save_checkpoint(model, trial)
 
 
-@pytest.fixture(scope="module")
-def lighthouse():
-    with Lighthouse("--port=0").listening() as running:
-        yield f"127.0.0.1:{running.port}"
-
-
 @pytest.fixture(autouse=True)
-def job(lighthouse, monkeypatch):
-    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+def job(lighthouse_address, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse_address)
     monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
 
 

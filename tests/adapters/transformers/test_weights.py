@@ -19,6 +19,8 @@ import torch
 
 from procguard.adapters.transformers.weights import Weights
 
+pytestmark = pytest.mark.integration
+
 
 class Quantized(torch.nn.Linear):  # type: ignore[misc]
     """A layer that, like the 4-bit and 8-bit layers of bitsandbytes, saves extra keys it cannot load."""

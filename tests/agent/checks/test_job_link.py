@@ -15,7 +15,8 @@ from procguard.agent.commands import CommandRunner
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.check_messages import CheckReport
 from tests.compatibility.release import unpack
-from tests.lighthouse.running import Lighthouse, closed_port
+from tests.harness.ports import reserve_ports
+from tests.lighthouse.running import Lighthouse
 
 WITHOUT_NODE_CHECKS = "ddb7537c"
 
@@ -48,8 +49,8 @@ def test_a_node_stays_if_most_nodes_fail_the_same_check(caplog):
 def test_a_node_stays_if_the_lighthouse_is_unreachable(monkeypatch):
     monkeypatch.setattr("procguard.agent.checks.job_link.FAILED_TIMEOUT_S", 0.1)
     monkeypatch.setattr("procguard.agent.checks.job_link.REPEAT_S", 0.1)
-    with closed_port() as port:
-        assert node(port).before_round(has_failed=True) == ""
+    port = reserve_ports()
+    assert node(port).before_round(has_failed=True) == ""
 
 
 @pytest.mark.slow

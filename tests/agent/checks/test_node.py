@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
-import time
 from contextlib import closing
 
 import pytest
 
 from nemesis import network
-from tests.agent.conftest import REPOSITORY, master_port
+from tests.harness.job import Job
+from tests.harness.ports import master_port
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = pytest.mark.slow
-DEADLINE_S = 400
+pytestmark = pytest.mark.chaos
 LAUNCHER = """
 import os, socket
 socket.gethostname = lambda: os.environ["NODE"]
@@ -35,49 +35,33 @@ while not os.path.exists("finish"):
 """
 
 
-class Nodes:
+class Nodes(Job):
+    deadline_s = LONG_DEADLINE_S
+
     def __init__(self, directory):
-        self.directory, self.launchers = directory, {}
-        (directory / "train.py").write_text(SCRIPT)
+        super().__init__(directory, PYTHONPATH=REPOSITORY)
+        self.launchers, self._script = {}, self.write("train.py", SCRIPT)
 
     def start(self, name, *options, machine=None, prefix=()):
-        variables = {"NODE": name, "NVML_STUB": machine or name, "PYTHONPATH": str(REPOSITORY)}
-        with open(self.directory / f"{name}.log", "w") as log:
-            self.launchers[name] = subprocess.Popen(
-                [*prefix, sys.executable, "-c", LAUNCHER, "--node-check-timeout=300", *options, "train.py"],
-                cwd=self.directory,
-                env=os.environ | variables,
-                stdout=log,
-                stderr=log,
-            )
+        launcher = *prefix, sys.executable, "-c", LAUNCHER, "--node-check-timeout=300"
+        variables = {"NODE": name, "NVML_STUB": machine or name}
+        self.launchers[name] = self.launch(self._script, *options, launcher=launcher, name=name, **variables)
 
     def log(self, name):
-        return (self.directory / f"{name}.log").read_text()
-
-    def wait(self, name, condition):
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline and self.launchers[name].poll() is None, self.log(name)
-            time.sleep(0.1)
+        return self.launchers[name].output
 
     def await_workers(self, *names):
         for name in names:
-            self.wait(name, (self.directory / f"{name}.started").exists)
+            self.until((self.directory / f"{name}.started").exists, f"the workers of {name} start")
 
     def exit_codes(self, *names):
-        return [self.launchers[name].wait(DEADLINE_S) for name in names]
-
-    def close(self):
-        for name, launcher in self.launchers.items():
-            launcher.kill()
-            launcher.wait()
-            print(f"--- {name}\n{self.log(name)}")
+        return self.wait([self.launchers[name] for name in names])
 
 
 @pytest.fixture
-def nodes(tmp_path, no_leaked_processes):
-    with closing(Nodes(tmp_path)) as started:
-        yield started
+def nodes(tmp_path):
+    with Nodes(tmp_path) as nodes:
+        yield nodes
 
 
 def shared_options(mode):
@@ -89,13 +73,12 @@ def shared_options(mode):
     return mode, port, "--nnodes=2", "--checkpoint-dir=shared", "--local-addr=127.0.0.1"
 
 
-@pytest.mark.chaos
 def test_a_cuda_error_restarts_the_workers_and_the_checks_can_be_turned_off(
     nodes, nvml, without_torch, tmp_path
 ):
     (tmp_path / "a.crash").touch()
     nodes.start("a", "--max-restarts=1")
-    nodes.wait("a", lambda: "Starting restart 1" in nodes.log("a"))
+    nodes.until(lambda: "Starting restart 1" in nodes.log("a"))
     assert "Skipped the matmul check" in nodes.log("a")
     (tmp_path / "finish").touch()
     nvml({"0.action": 2}, tmp_path / "b")
@@ -105,7 +88,7 @@ def test_a_cuda_error_restarts_the_workers_and_the_checks_can_be_turned_off(
     assert not (tmp_path / "b.started").exists()
 
 
-@pytest.mark.parametrize("mode", ["--replicas=2", pytest.param("--max-restarts=1", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("mode", ["--replicas=2", "--max-restarts=1"])
 def test_a_spare_replaces_a_faulty_node_and_the_job_remembers_the_machine(
     mode, nodes, nvml, without_torch, tmp_path
 ):
@@ -113,7 +96,7 @@ def test_a_spare_replaces_a_faulty_node_and_the_job_remembers_the_machine(
     for serial, name in enumerate(["a", "b", "spare"]):
         nvml({"serial": serial, "count": 1}, tmp_path / name)
     nodes.start("a", *options)
-    nodes.wait("a", lambda: any(tmp_path.glob("shared/.procguard-lease/[0-9]*")))
+    nodes.until(lambda: any(tmp_path.glob("shared/.procguard-lease/[0-9]*")))
     nodes.start("b", *options)
     nodes.await_workers("a", "b")
     nvml({"0.ecc": 1}, tmp_path / "b")
@@ -128,7 +111,6 @@ def test_a_spare_replaces_a_faulty_node_and_the_job_remembers_the_machine(
     assert nodes.exit_codes("a", "spare") == [0, 0]
 
 
-@pytest.mark.chaos
 def test_a_check_that_all_nodes_fail_retires_none(nodes, nvml, tmp_path):
     options = shared_options("--max-restarts=0")
     (tmp_path / "finish").touch()
@@ -153,7 +135,6 @@ with Checkpointer("saved", model, torch.optim.SGD(model.parameters()), snapshot_
 """
 
 
-@pytest.mark.chaos
 def test_a_node_that_loses_its_gpu_hands_over_its_snapshot(nodes, nvml, tmp_path):
     pytest.importorskip("torch")
     (tmp_path / "train.py").write_text(BREAKS_ITS_GPU)
@@ -182,7 +163,7 @@ dist.destroy_process_group()
 
 @pytest.mark.parametrize(
     "script",
-    [pytest.param(LOSES_ITS_PEERS, id="raised"), pytest.param(REDUCES, id="gloo", marks=pytest.mark.chaos)],
+    [pytest.param(LOSES_ITS_PEERS, id="raised"), pytest.param(REDUCES, id="gloo")],
 )
 def test_all_reduces_isolate_the_node_whose_link_drops_large_packets(script, nodes, tmp_path):
     pytest.importorskip("torch")

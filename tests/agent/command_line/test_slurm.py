@@ -44,6 +44,7 @@ def test_node_count_node_rank_master_address_and_rendezvous_id_come_from_the_sru
     assert (found["rdzv_id"], found["forward_signals"]) == ("slurm-1234.0", "USR1")
 
 
+@pytest.mark.slow
 def test_consecutive_slurm_job_ids_get_master_ports_in_separate_port_ranges(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -13,6 +13,8 @@ import pytest
 from benchmarks.diagnosis import LAYOUTS, plan, run_job
 from benchmarks.faults import FAULTS
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("torch")
 
 TIMEOUT_S = 2.0
@@ -28,6 +30,7 @@ def check(trials, directory):
     assert [str(result) for result in results if not result.is_right] == []
 
 
+@pytest.mark.chaos
 def test_the_diagnosis_names_the_faulty_rank_and_line_for_each_fault_kind(tmp_path):
     check(plan(KINDS, 0, [(3,)]), tmp_path)
 

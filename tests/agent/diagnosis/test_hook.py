@@ -21,7 +21,9 @@ from procguard.agent.hook import exceptions, waits
 from procguard.agent.hook.flight_recorder import FlightRecorder
 from procguard.agent.hook.inspector import Inspector
 from procguard.system.stacks import parse_dump
-from tests.agent.conftest import REPOSITORY
+from tests.harness.process import REPOSITORY
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(5)]
 
 INSPECT = """\
 import glob, json, os, stat, sys, threading, sitecustomize
@@ -31,6 +33,7 @@ print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threadin
 """
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("diagnosis_option", "directory_modes"), [("on", [0o700] * 2), ("off", [])])
 def test_the_hook_uses_owner_only_temporary_directories_and_leaves_the_import_setup_unchanged(
     run, tmp_path, diagnosis_option, directory_modes
@@ -60,6 +63,7 @@ def test_the_failure_report_describes_a_worker_stopped_by_sigstop_as_suspended(r
     assert "it is suspended" in errors.partition("FAILED")[2]
 
 
+@pytest.mark.core
 def test_one_warning_is_printed_if_torch_has_no_flight_recorder(monkeypatch, capsys):
     c10d = SimpleNamespace(get_rank=None, is_initialized=lambda: True)
     monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
@@ -192,6 +196,7 @@ Holder().leave(7)
     assert running.returncode == 7, errors
 
 
+@pytest.mark.core
 def test_blocking_store_and_work_calls_are_recognized_as_waiting_for_other_ranks():
     """Calls such as ``store.get()`` have no Python frame, so the hook reads the caller's source line.
 
@@ -213,6 +218,7 @@ def test_blocking_store_and_work_calls_are_recognized_as_waiting_for_other_ranks
     assert detect_wait("os.wait()") is detect_wait("items.get()") is detect_wait("time.sleep(1)") is None
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("enqueued_and_completed", "age_s", "is_exiting", "expected_label"),
     [
@@ -247,6 +253,7 @@ def test_exception_from_a_process_pool_is_reported_with_its_line_in_the_child_pr
     assert "raised KeyError in work (train.py:3)" in root_cause(run, program)
 
 
+@pytest.mark.core
 def test_a_rank_with_only_unnamed_process_groups_is_not_reported_as_having_destroyed_its_group(monkeypatch):
     """A script that uses only unnamed process groups may never initialize the default group.
 

@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-from tests.lighthouse.running import Lighthouse
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("torch")
 
@@ -44,16 +44,10 @@ for step in range(50):
     dist.all_reduce(torch.ones(size))  # larger # smaller
 """
 KINDS = ("sleep", "operation", "raise", "gil", "larger", "smaller", "segfault")
-SEEDS = [pytest.param(seed, marks=pytest.mark.chaos if seed >= 3 else ()) for seed in range(20)]
 
 
-@pytest.fixture(scope="module")
-def lighthouse_address():
-    with Lighthouse("--port=0") as lighthouse:
-        yield lighthouse.listening().address
-
-
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(20))
 def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash(
     run, lighthouse_address, seed
 ):

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from procguard.agent.files.tee import LINE_BYTES_MAX, Sink, Tee
+from tests.harness.waiting import DEADLINE_S
 
-DEADLINE_S = 30.0
 MORE_THAN_A_PIPE_HOLDS = b"x" * (1 << 18) + b"\n"
 
 

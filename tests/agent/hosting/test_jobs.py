@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -17,9 +16,11 @@ import psutil
 import pytest
 
 from procguard.admin.lease import read_lease
-from tests.agent.conftest import master_port
-from tests.guard.processes import until
-from tests.lighthouse.running import Lighthouse, free_ports
+from tests.harness.ports import master_port, reserve_ports
+from tests.harness.waiting import until
+from tests.lighthouse.running import Lighthouse
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 REPLICA = """\
 import os, sys, time
@@ -66,26 +67,11 @@ def await_steps(tmp_path, replicas, name="job"):
     until(lambda: sum(row[1] == str(replicas) for row in lines(path)[known:]) >= 6, f"{replicas} replicas")
 
 
-def await_log(launcher, text):
-    assert any(text in line for line in iter(launcher.stderr.readline, "")), (
-        f"exited without logging {text!r}"
-    )
-
-
 def assert_exact(tmp_path, rate, name="job"):
     rows = lines(tmp_path / f"{name}.steps")
     assert all(float(total) == pytest.approx(rate * int(step)) for step, _, total in rows)
     steps = [int(row[0]) for row in rows]
     assert all(later >= max(steps[: at + 1]) - 1 for at, later in enumerate(steps[1:])), "steps were repeated"
-
-
-def lose(launcher):
-    processes = [psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children(recursive=True)]
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
-    launcher.wait()
 
 
 def host_among(launchers):
@@ -112,18 +98,19 @@ def procguard(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.sample(1)
 def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_lighthouse(run, tmp_path):
-    options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={free_ports()}"
+    options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, arguments=("job", "0.5")) for _ in range(2)]
     await_steps(tmp_path, 2)
     nodes.append(run(REPLICA, *options, arguments=("job", "0.5")))
-    await_log(nodes[2], "waits as a spare")
-    lose(host_among(nodes))
+    nodes[2].expect("waits as a spare")
+    host_among(nodes).lose()
     await_steps(tmp_path, 2)
     status = json.loads(procguard("status", "--json", f"--checkpoint-dir={tmp_path / 'shared'}").stdout)
     assert sorted(each["state"] for each in status["jobs"][0]["members"]) == ["alive", "alive"]
     nodes.append(run(REPLICA, *options, arguments=("job", "0.5")))
-    await_log(nodes[3], "waits as a spare")
+    nodes[3].expect("waits as a spare")
     output = finish(tmp_path, nodes)
     assert "Took over the lighthouse" in output
     assert "This spare takes the place of node" in output
@@ -136,7 +123,7 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     assert "lost together with the lighthouse" in (tmp_path / "shared" / "report.html").read_text()
 
 
-@pytest.mark.chaos
+@pytest.mark.sample(1)
 def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_successor(run, tmp_path):
     options = "--replicas=3", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 
@@ -147,14 +134,14 @@ def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_su
     await_steps(tmp_path, 3)
     first = read_lease(tmp_path / "shared").number
     until(lambda: read_lease(tmp_path / "shared").number > first + 2, "renewals")
-    lose(nodes[0])
+    nodes[0].lose()
     await_steps(tmp_path, 2)
     successor = host_among(nodes)
     holder = read_lease(tmp_path / "shared").holder
     nodes.append(node(0))
     await_steps(tmp_path, 3)
     other = 3 - nodes.index(successor)
-    lose(nodes[other])
+    nodes[other].lose()
     await_steps(tmp_path, 2)
     nodes.append(node(other))
     await_steps(tmp_path, 3)
@@ -163,51 +150,40 @@ def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_su
     assert_exact(tmp_path, 2)
 
 
-@pytest.mark.slow
 def test_a_frozen_host_that_wakes_after_a_takeover_follows_its_successor(run, tmp_path):
-    options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={free_ports()}"
+    options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, arguments=("job", "3")) for _ in range(2)]
     await_steps(tmp_path, 2)
-    host = psutil.Process(host_among(nodes).pid)
-    frozen = [host, *host.children(recursive=True)]
-    try:
-        for process in frozen:
-            process.suspend()
+    with host_among(nodes).frozen():
         await_steps(tmp_path, 1)
-    finally:
-        for process in frozen:
-            process.resume()
     await_steps(tmp_path, 2)
     assert "The lighthouse is now on" in finish(tmp_path, nodes)
     rows = lines(tmp_path / "job.steps")
     assert all(float(total) == pytest.approx(3 * int(step)) for step, _, total in rows)
 
 
-@pytest.mark.slow
 def test_one_world_continues_on_a_spare_after_losing_the_host_of_its_rendezvous(run, tmp_path):
-    options = "--nnodes=2", "--checkpoint-dir=shared", f"--rdzv-conf=lighthouse_port={free_ports()}"
+    options = "--nnodes=2", "--checkpoint-dir=shared", f"--rdzv-conf=lighthouse_port={reserve_ports()}"
     nodes = [run(WORKER, *options, NODE=name) for name in "ab"]
     until(lambda: len(lines(tmp_path / "rounds")) == 2, "the first round")
     nodes.append(run(WORKER, *options, NODE="c"))
-    await_log(nodes[2], "Still waiting for a round")
+    nodes[2].expect("Still waiting for a round")
     host = host_among(nodes)
-    lose(host)
+    host.lose()
     second = until(lambda: (rows := lines(tmp_path / "rounds")[2:])[1:] and rows, "the second round")
     assert sorted(row[0] for row in second) == sorted({"a", "b", "c"} - {"ab"[nodes.index(host)]})
     assert sorted(row[1:] for row in second) == [["0", "2"], ["1", "2"]]
     finish(tmp_path, nodes)
 
 
-@pytest.mark.slow
 def test_nodes_whose_checkpoint_directories_are_not_shared_do_not_train_separately(run, tmp_path):
-    options = "--replicas=2", "--nnodes=2", f"--master-port={free_ports()}"
+    options = "--replicas=2", "--nnodes=2", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, f"--checkpoint-dir={name}", arguments=("job", "1")) for name in "ab"]
     for node in nodes:
-        await_log(node, "a file system that all nodes share")
+        node.expect("a file system that all nodes share")
     assert not (tmp_path / "job.steps").exists()
 
 
-@pytest.mark.slow
 def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run, tmp_path):
     rates = {f"job{at}": 1 + at for at in range(3)}
     jobs = [run(REPLICA, "--replicas=2", arguments=(name, str(rate))) for name, rate in rates.items()]
@@ -219,7 +195,6 @@ def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run,
         assert_exact(tmp_path, rate, name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.chaos)])
 def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_first(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
@@ -228,7 +203,7 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
         return run(WORKER, *options, f"--node-rank={rank}", arguments=(name,), NODE=name)
 
     first = [node("first", 0)]
-    await_log(first[0], "Started a lighthouse" if mode else "Still waiting for a round")
+    first[0].expect("Started a lighthouse" if mode else "Still waiting for a round")
     second = [node("second", rank) for rank in range(2)]
     assert (second[0].wait(60), "in use" in second[0].stderr.read()) == (2, True)
     assert (second[1].wait(60), "another job" in second[1].stderr.read()) == (2, True)
@@ -247,7 +222,7 @@ def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_sta
         return run(WORKER, *options, f"--node-rank={rank}", arguments=(name,), NODE=name)
 
     first, stray = node("first", 0), node("second", 1)
-    await_log(stray, "node 0 has another command")
+    stray.expect("node 0 has another command")
     until(lambda: len(lines(tmp_path / "rounds")) == 2, "the workers")
     assert node("second", 0).wait(60) == 2
     assert (stray.wait(60), "another job" in stray.stderr.read()) == (2, True)
@@ -257,14 +232,14 @@ def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_sta
 
 
 def test_node_0_does_not_use_a_separate_lighthouse_that_has_its_port(run):
-    with Lighthouse(f"--port={(port := free_ports())}") as lighthouse:
+    with Lighthouse(f"--port={(port := reserve_ports())}") as lighthouse:
         lighthouse.listening()
         node = run(WORKER, "--replicas=2", f"--master-port={port}")
         assert (node.wait(60), f"port {port}" in node.stderr.read()) == (2, True)
 
 
 def test_a_launcher_skips_a_port_that_another_server_has(run, tmp_path):
-    with socket.create_server(("127.0.0.1", port := free_ports())):
+    with socket.create_server(("127.0.0.1", port := reserve_ports())):
         options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={port}"
         nodes = [run(WORKER, *options, NODE=name) for name in "ab"]
         until(lambda: len(lines(tmp_path / "rounds")) == 2, "the workers")

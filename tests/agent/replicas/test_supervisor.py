@@ -12,9 +12,14 @@ import signal
 import socket
 
 import psutil
+import pytest
 
-from tests.guard.processes import lives, until
-from tests.lighthouse.running import Lighthouse, free_ports
+from tests.guard.processes import lives
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
+from tests.lighthouse.running import Lighthouse
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
 
 SCRIPT = """\
 import os, time
@@ -44,9 +49,10 @@ def finish(tmp_path, group):
     (tmp_path / f"exit-{group}").touch()
 
 
+@pytest.mark.core
 def test_only_the_failed_group_restarts_and_no_group_restarts_after_one_has_finished(run, tmp_path):
     """The launcher also restarts its lighthouse, which is killed along with a worker."""
-    port = free_ports()
+    port = reserve_ports()
     job = run(SCRIPT, "--replicas=3", "--nproc-per-node=2", f"--master-port={port}")
     pids = [starts(tmp_path, group, 2) for group in range(3)]
     (lighthouse,) = [
@@ -80,13 +86,13 @@ def test_a_killed_agent_is_restarted_and_sigterm_to_the_launcher_stops_all_group
 
 
 def test_the_launcher_exits_with_the_exit_code_of_the_workers_if_all_groups_fail(run):
-    job = run("raise SystemExit(5)", "--replicas=2", "--max-restarts=0", f"--master-port={free_ports()}")
+    job = run("raise SystemExit(5)", "--replicas=2", "--max-restarts=0", f"--master-port={reserve_ports()}")
     job.communicate()
     assert job.returncode == 5
 
 
 def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, tmp_path):
-    options = ("--replicas=2", "--nnodes=4", "--master-addr=127.0.0.1", f"--master-port={free_ports()}")
+    options = ("--replicas=2", "--nnodes=4", "--master-addr=127.0.0.1", f"--master-port={reserve_ports()}")
     nodes = [run(SCRIPT, *options, f"--node-rank={rank}") for rank in range(4)]
     starts(tmp_path, 0, 2)
     os.kill(starts(tmp_path, 1, 2)[0], signal.SIGKILL)
@@ -101,7 +107,7 @@ def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, t
 def test_one_sigterm_to_both_agent_and_launcher_is_graceful_and_a_second_one_kills_the_workers(run, tmp_path):
     """The launcher forwards its SIGTERM to the agent, which must not count it as a second signal."""
     handler = "import signal; signal.signal(15, lambda *_: open('stopping', 'w').close())\n"
-    job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={free_ports()}")
+    job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={reserve_ports()}")
     pids = starts(tmp_path, 0, 1) + starts(tmp_path, 1, 1)
     agent = psutil.Process(pids[0]).parent()
     agent.terminate()
@@ -117,7 +123,7 @@ def test_one_sigterm_to_both_agent_and_launcher_is_graceful_and_a_second_one_kil
 
 
 def test_the_launcher_exits_with_2_and_names_the_port_if_the_lighthouse_port_is_in_use(run):
-    port = free_ports()
+    port = reserve_ports()
     with socket.create_server(("127.0.0.1", port)):
         job = run("pass", "--replicas=2", f"--master-port={port}")
         _, errors = job.communicate()

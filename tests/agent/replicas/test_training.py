@@ -12,8 +12,10 @@ import signal
 import psutil
 import pytest
 
-from tests.guard.processes import until
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 SCRIPT = """\
 import json, os, threading, time
@@ -49,7 +51,7 @@ RANKS = ("00", "01", "10", "11")
 class Training:
     def __init__(self, run, directory):
         self.directory = directory
-        self.launcher = run(SCRIPT, "--replicas=2", "--nproc-per-node=2", f"--master-port={free_ports()}")
+        self.launcher = run(SCRIPT, "--replicas=2", "--nproc-per-node=2", f"--master-port={reserve_ports()}")
         self.wait_for_both_replicas()
 
     def last(self, name):

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 
-import psutil
 import pytest
 
 from procguard.admin.lease import LEASE_DIRECTORY, read_lease
 from procguard.agent.warm import shared_imports
 from procguard.agent.warm.plan import SeatImports
 from procguard.agent.warm.shared_imports import SharedImports
-from tests.agent.conftest import REPOSITORY
-from tests.guard.processes import START_S, until
-from tests.lighthouse.running import free_ports
+from tests.guard.processes import lives
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import LONG_DEADLINE_S, until
+
+pytestmark = pytest.mark.slow
 
 PACKAGES = {
     "plain": "VALUE = os.environ['CACHE']",
@@ -42,25 +43,13 @@ while not os.path.exists("finish"):
 """
 
 
-def family(launcher):
-    return [psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children(recursive=True)]
-
-
-def is_gone(process):
-    with suppress(psutil.NoSuchProcess):
-        return process.status() == psutil.STATUS_ZOMBIE
-    return True
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "replicas", [True, pytest.param(False, marks=pytest.mark.chaos)], ids=["replicas", "one world"]
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize("replicas", [True, False], ids=["replicas", "one world"])
 def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, replicas):
     (tmp_path / "site-packages").mkdir()
     for name, text in PACKAGES.items():
         (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
-    port = free_ports()
+    port = reserve_ports()
     mode = ["--replicas=2", f"--master-port={port}"] if replicas else [f"--rdzv-conf=lighthouse_port={port}"]
     options = *mode, "--nnodes=2", "--checkpoint-dir=shared", "--preload=plain,ranked,derived"
 
@@ -69,7 +58,7 @@ def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, r
         return run(SCRIPT, *options, NODE=name, PYTHONPATH=path, LOGLEVEL="INFO")
 
     def state(name):
-        until((tmp_path / f"{name}.json").exists, f"the worker of node {name}", START_S)
+        until((tmp_path / f"{name}.json").exists, f"the worker of node {name}", LONG_DEADLINE_S)
         return json.loads((tmp_path / f"{name}.json").read_text())
 
     nodes = [node("a")]
@@ -78,18 +67,19 @@ def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, r
     assert [state(name)["preloaded"] for name in "ab"] == [[], []]
     spare = node("c")
     assert any("The standby has loaded" in line for line in spare.stderr)
-    for process in family(nodes[1]):
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
+    nodes[1].lose()
     found = state("c")
     assert found["preloaded"] == ["plain"]
     assert found["values"] == ["constant", found["seat"], f"scratch of {found['seat']}"]
     if replicas:
         assert found["seat"] == state("b")["seat"]
         assert any(line.endswith("] hello from c\n") for line in spare.stdout)
-    processes = family(spare)
-    os.kill(spare.pid, signal.SIGKILL)
-    until(lambda: all(map(is_gone, processes)), "the spare's processes exit with their launcher")
+    processes = spare.family()
+    spare.kill()
+    until(
+        lambda: not any(lives(each.pid) for each in processes),
+        "the spare's processes exit with their launcher",
+    )
 
 
 @pytest.mark.parametrize("defect", [None, "other job", "writable", "too large", "damaged", "not touched"])

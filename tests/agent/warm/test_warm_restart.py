@@ -17,8 +17,11 @@ import pytest
 from procguard.agent.command_line.options import parse
 from procguard.agent.warm.plan import Plan
 from procguard.errors import UsageError
-from tests.agent.conftest import REPOSITORY
-from tests.guard.processes import until
+from tests.guard.processes import lives
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
 
 PACKAGES = {
     "plain": "import random; os.environ['SET_BY_PLAIN'] = '1'; HOME = os.environ['CACHE']\n"
@@ -55,7 +58,7 @@ sys.exit(7)
 
 
 @pytest.fixture
-def job(run, tmp_path):
+def launcher(run, tmp_path):
     """Start a two-worker job that preloads small fake packages from a temporary directory."""
     (tmp_path / "site-packages/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
@@ -86,14 +89,7 @@ def standby(tmp_path, other_than=None):
     return until(latest_pid, "a standby")
 
 
-def is_gone(pid):
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
-
-
-def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_start(job, tmp_path):
+def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_start(launcher, tmp_path):
     cold, first = states(tmp_path, 0), standby(tmp_path)
     (tmp_path / "mine.py").write_text("VERSION = 22")
     os.kill(cold[1]["pid"], signal.SIGKILL)
@@ -111,28 +107,28 @@ def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_
     os.kill(warm[0]["pid"], signal.SIGKILL)
     upgraded = states(tmp_path, 2)
     assert upgraded[0]["preloaded"] == []
-    assert all(is_gone(state["child"]) for state in warm)
+    assert all(not lives(state["child"]) for state in warm)
 
     second = standby(tmp_path, other_than=first)
     os.kill(upgraded[0]["pid"], signal.SIGKILL)
     assert states(tmp_path, 3)[0]["preloaded"]
     (tmp_path / "end").touch()
-    output, errors = job.communicate()
-    assert job.returncode == 7
+    output, errors = launcher.communicate()
+    assert launcher.returncode == 7
     assert output.count("attempt") == 8
     assert "plain.py changed on disk" in errors
     assert "sitecustomize" not in errors
-    assert is_gone(second)
+    assert not lives(second)
 
 
-def test_killing_the_agent_also_kills_the_standby_and_warm_workers(job, tmp_path):
+def test_killing_the_agent_also_kills_the_standby_and_warm_workers(launcher, tmp_path):
     pid = standby(tmp_path)
     os.kill(states(tmp_path, 0)[0]["pid"], signal.SIGKILL)
     warm = states(tmp_path, 1)
     assert warm[0]["preloaded"]
-    job.kill()
+    launcher.kill()
     pids = [pid, *(state[key] for state in warm for key in ("pid", "child"))]
-    until(lambda: all(map(is_gone, pids)), "all processes exit")
+    until(lambda: not any(map(lives, pids)), "all processes exit")
 
 
 SIDE_EFFECTS = {
@@ -200,12 +196,14 @@ def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each
     assert "unlisted" in job.communicate()[1]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("names", ["", "my-lib", "torch.nn", "a,,b"])
 def test_the_preload_option_rejects_invalid_module_names(names):
     with pytest.raises(UsageError, match=r"--preload: .* is not a valid package"):
         parse([f"--preload={names}", "train.py"], {})
 
 
+@pytest.mark.core
 def test_the_preload_plan_omits_the_main_package_and_lists_env_vars_that_differ_between_ranks():
     """The preload plan specifies the modules that the standby process imports in advance.
 

@@ -28,7 +28,8 @@ from procguard.wire.messages import (
     Rank,
     Reason,
 )
-from tests.client.fakes import DEADLINE_S, EPOCH, TOKEN, Clock, FakeTransport, incarnation_id, participant
+from tests.client.fakes import EPOCH, TOKEN, Clock, FakeTransport, incarnation_id, participant
+from tests.harness.waiting import DEADLINE_S
 
 INCARNATION = incarnation_id(1)
 

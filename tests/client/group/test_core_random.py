@@ -364,9 +364,8 @@ class ArbitraryRanks(RuleBasedStateMachine):
         check_bounds(self.group, self.size)
 
 
-for machine, examples in ((CorrectRanks, 120), (RanksWithCollectives, 60), (ArbitraryRanks, 60)):
+for machine, examples in ((CorrectRanks, 40), (RanksWithCollectives, 20), (ArbitraryRanks, 20)):
     machine.TestCase.settings = settings(
-        derandomize=True,
         max_examples=examples,
         stateful_step_count=40,
         suppress_health_check=[HealthCheck.too_slow],

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import mmap
-import threading
-import time
 from contextlib import closing
 
 import pytest
 
 from procguard.client.healing import fetch
 from procguard.client.healing.fetch import PagePrefault
-from tests.client.fakes import DEADLINE_S
+from tests.harness.waiting import until
 
 MEBIBYTE = 1 << 20
 
@@ -30,10 +28,7 @@ def test_prefault_makes_pages_resident_before_they_are_written() -> None:
     before = resident_pages()
     with closing(PagePrefault()) as prepare:
         prepare(memoryview(memory))
-        until = time.monotonic() + DEADLINE_S
-        while resident_pages() - before < 31 * MEBIBYTE // mmap.PAGESIZE:
-            assert time.monotonic() < until
-            threading.Event().wait(0.001)
+        until(lambda: resident_pages() - before >= 31 * MEBIBYTE // mmap.PAGESIZE)
 
 
 def test_prefault_preserves_existing_contents() -> None:

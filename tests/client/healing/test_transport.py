@@ -15,7 +15,6 @@ import select
 import signal
 import socket
 import threading
-import time
 import tracemalloc
 import urllib.parse
 from collections.abc import Callable, Iterator
@@ -32,11 +31,11 @@ from procguard.client.healing.server import STEP_HEADER, WAIT_HEADER
 from procguard.client.healing.stream import SEND_CHUNK_BYTES, encode
 from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
-from tests.lighthouse.running import closed_port, free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S, until
 
 LONG = timedelta(seconds=60)  # expires only if something is broken
 SHORT = timedelta(seconds=0.3)  # for tests of timeouts
-DEADLINE_S = 60.0
 
 STATE = {"w": np.arange(1000, dtype=np.float32), "step": 7, "lr": 0.5}
 BODY = b"".join(encode(STATE).parts())
@@ -73,13 +72,6 @@ def in_thread() -> Iterator[Callable[..., Future[Any]]]:
     """Yield a function that runs a callable in another thread."""
     with ThreadPoolExecutor(max_workers=16) as pool:
         yield pool.submit
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition was not met in time"
-        threading.Event().wait(0.001)
 
 
 def token_of(url: str) -> str:
@@ -549,7 +541,8 @@ def test_fetching_from_a_closed_port_fails_with_a_connection_refused_error(
     receiver_transport: HTTPTransport,
 ) -> None:
     refused = pytest.raises(CheckpointError, match=r"refused.*tried 127.0.0.1; received 0 bytes")
-    with closed_port() as port, refused:
+    port = reserve_ports()
+    with refused:
         receiver_transport.recv_checkpoint(0, f"http://127.0.0.1:{port}/checkpoint/t", 7, LONG)
 
 
@@ -702,7 +695,7 @@ def test_a_fetch_succeeds_in_the_round_after_an_abort(
 def test_shutdown_frees_the_port_and_rejects_further_calls(
     make_transport: Callable[..., HTTPTransport],
 ) -> None:
-    source = make_transport(port=free_ports())
+    source = make_transport(port=reserve_ports())
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     for waiting in (True, False, True):

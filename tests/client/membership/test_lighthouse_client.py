@@ -47,7 +47,6 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF
 from tests.client.fakes import (
-    DEADLINE_S,
     EPOCH,
     STOPPED,
     TOKEN,
@@ -59,7 +58,8 @@ from tests.client.fakes import (
     quorum,
     welcome,
 )
-from tests.lighthouse.running import closed_port
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S
 
 WHERE = "127.0.0.1:1 (given as lighthouse_addr)"
 
@@ -381,8 +381,8 @@ def test_the_lighthouse_unreachable_error_gives_different_hints_for_open_and_clo
             f"no lighthouse answered at 127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE) within 3 s"
         )
         assert f"{port} is the lighthouse's --port" in text
-    with closed_port() as port:
-        text = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
+    port = reserve_ports()
+    text = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
     assert (
         f"listening on port {port} of 127.0.0.1; start one with `procguard-lighthouse --port {port}`" in text
     )

@@ -25,7 +25,8 @@ from procguard.wire.listener_messages import (
     StopListener,
     UncaughtError,
 )
-from tests.client.fakes import DEADLINE_S, EPOCH, notice
+from tests.client.fakes import EPOCH, notice
+from tests.harness.waiting import DEADLINE_S
 
 Pair = tuple[Link, socket.socket]
 

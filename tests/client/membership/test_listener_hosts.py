@@ -28,8 +28,10 @@ from procguard.wire import codec
 from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
-from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_server, welcome
-from tests.guard.programs import until
+from tests.client.fakes import Clock, FakeTransport, joined, no_server, welcome
+from tests.harness.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import os, signal, socket, sys
@@ -85,6 +87,7 @@ def receive(link: Link) -> LinkMessage:
     return messages[0]
 
 
+@pytest.mark.core
 def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(
     start_listener_process: Start,
 ) -> None:
@@ -215,6 +218,7 @@ def test_a_failed_listener_start_leaks_no_descriptors(monkeypatch: pytest.Monkey
     watched.close()
 
 
+@pytest.mark.core
 def test_starting_a_listener_process_raises_in_a_frozen_executable(monkeypatch: pytest.MonkeyPatch) -> None:
     """A frozen executable, such as a PyInstaller bundle, has no Python interpreter to launch."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
@@ -235,6 +239,7 @@ def test_a_listener_process_can_import_modules_from_the_trainers_sys_path(
     assert isinstance(receive(start_listener_process("import bundled" + PROGRAM).link), LogLine)
 
 
+@pytest.mark.core
 def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -246,6 +251,7 @@ def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_l
     assert spawn._import_path() == [here, "/library", here]
 
 
+@pytest.mark.core
 def test_the_process_tag_in_the_environment_gets_a_listener_suffix_only_if_the_tag_is_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -256,6 +262,7 @@ def test_the_process_tag_in_the_environment_gets_a_listener_suffix_only_if_the_t
     assert hosts_module._environ()[PROCESS_TAGS_VARIABLE] == f"a:b:{LISTENER_TAG}"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("forward_notices", [True, False])
 def test_a_listener_thread_registers_and_marks_its_heartbeats_as_sent_by_a_thread(
     forward_notices: bool,

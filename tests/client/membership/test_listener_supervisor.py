@@ -36,7 +36,8 @@ from procguard.wire.listener_messages import (
     UncaughtError,
 )
 from procguard.wire.messages import Cause, Incarnation, Notice, QuorumClaim, QuorumId, Regroup
-from tests.client.fakes import DEADLINE_S, EPOCH, STOPPED, Clock, hello, incarnation_id, joined, notice
+from tests.client.fakes import EPOCH, STOPPED, Clock, hello, incarnation_id, joined, notice
+from tests.harness.waiting import DEADLINE_S
 
 IN_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),)))
 

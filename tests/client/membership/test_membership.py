@@ -41,7 +41,6 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF
 from tests.client.fakes import (
-    DEADLINE_S,
     EPOCH,
     LEFT,
     STOPPED,
@@ -55,6 +54,7 @@ from tests.client.fakes import (
     quorum,
     welcome,
 )
+from tests.harness.waiting import DEADLINE_S
 
 IDENTITY = Identity("train", "a", 1, 0.0)
 

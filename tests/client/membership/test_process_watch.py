@@ -35,6 +35,8 @@ from procguard.client.membership.robust_mutex import RobustMutex
 from procguard.system.kernel_calls import P_PIDFD, pidfd_open, pidfd_send_signal
 from procguard.system.proc import PF_EXITING, ProcEntry, ProcStat
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_MS = 30_000
 
 # A trainer that sends its shared page to the test, then runs the given code. go() waits for the test.
@@ -183,6 +185,8 @@ EXIT_KINDS = {
 NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))\n"
 
 
+@pytest.mark.sample(2)
+@pytest.mark.core
 @pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_wakes_through_the_mutex_and_reports_the_exit_code_signal_or_exec(
     start_trainer: StartTrainer, trainer_code: str, expected_exit: Death
@@ -412,6 +416,7 @@ def own_pidfd() -> Iterator[int]:
     os.close(pidfd)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("entry", "state"),
     [
@@ -432,6 +437,7 @@ def test_a_process_that_is_still_dumping_core_is_already_reported_as_exited(
     assert ProcessWatcher(None, own_pidfd).poll() == state
 
 
+@pytest.mark.core
 def test_an_exit_status_that_procfs_hides_from_the_watcher_is_reported_as_unknown_and_not_as_0(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
@@ -477,6 +483,7 @@ def test_the_watcher_falls_back_to_the_pidfd_if_the_shared_page_cannot_be_mapped
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
 
 
+@pytest.mark.core
 def test_without_robust_mutexes_the_pidfd_and_status_page_still_work(monkeypatch: pytest.MonkeyPatch) -> None:
     def unsupported(address: int) -> RobustMutex:
         raise OSError(95, "Operation not supported")
@@ -507,6 +514,7 @@ def test_an_exit_is_detected_even_if_the_trainers_python_lacks_memfd_create_and_
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("denied_syscall", ["memfd_create", "pidfd_open"])
 def test_a_denied_memfd_or_pidfd_syscall_is_logged_once_and_the_status_stays_writable(
     denied_syscall: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -525,6 +533,7 @@ def test_a_denied_memfd_or_pidfd_syscall_is_logged_once_and_the_status_stays_wri
     watched.close()
 
 
+@pytest.mark.core
 def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> None:
     watched = WatchedProcess()
     fds = watched.fds
@@ -564,6 +573,7 @@ def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_tr
 # --- wait statuses ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("status", "expected_exit"),
     [

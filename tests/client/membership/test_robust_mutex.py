@@ -15,8 +15,7 @@ import pytest
 from procguard.client.membership import robust_mutex
 from procguard.client.membership.robust_mutex import MUTEX_BYTES, RobustMutex, map_shared
 from procguard.system.kernel_calls import memfd_create
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 HOLDER = """
 import os, sys

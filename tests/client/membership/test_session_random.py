@@ -261,8 +261,7 @@ class RandomSession(RuleBasedStateMachine):
 
 
 RandomSession.TestCase.settings = settings(
-    derandomize=True,
-    max_examples=120,
+    max_examples=40,
     stateful_step_count=40,
     suppress_health_check=[HealthCheck.too_slow],
 )

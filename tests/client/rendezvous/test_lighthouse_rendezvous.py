@@ -7,10 +7,8 @@ the round is canceled and the nodes join a new one.
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -27,7 +25,11 @@ from procguard.errors import (
 )
 from procguard.system.proc import process_name
 from procguard.wire.rendezvous_messages import RunLimits, StoreOperation
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, closed_port
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY, Subprocess
+from tests.harness.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.slow
 
 UP_TO_TWO_NODES = RunLimits(1, 2, 30.0, None)
 PEER = """
@@ -46,10 +48,9 @@ while True:
 """
 
 
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    with Lighthouse("--port=0") as lighthouse:
-        yield lighthouse.listening().address
+@pytest.fixture
+def address(lighthouse_address: str) -> str:
+    return lighthouse_address
 
 
 def node(
@@ -58,27 +59,14 @@ def node(
     return connect(address, run_id, limits, lighthouse_source="a test", **options)  # type: ignore[arg-type]
 
 
-class Peer:
+class Peer(Subprocess):
     """Another node, in a process of its own."""
 
     def __init__(self, address: str, run_id: str, last_call_s: float = 30.0) -> None:
-        self._process = subprocess.Popen(
-            [sys.executable, "-c", PEER, address, run_id, str(last_call_s)],
-            cwd=REPOSITORY,
-            stdout=subprocess.PIPE,
-        )
-        self.pid = self._process.pid
+        super().__init__([sys.executable, "-c", PEER, address, run_id, last_call_s], cwd=REPOSITORY)
 
     def joined(self) -> int:
-        assert self._process.stdout
-        return int(self._process.stdout.readline())
-
-    def send(self, number: signal.Signals) -> None:
-        self._process.send_signal(number)
-
-    def kill(self) -> None:
-        self._process.kill()
-        self._process.communicate(timeout=DEADLINE_S)
+        return int(self.stdout.readline())
 
 
 def await_cancellation(local_node: LighthouseRendezvous) -> str:
@@ -89,6 +77,7 @@ def await_cancellation(local_node: LighthouseRendezvous) -> str:
     return local_node.cancel_reason()
 
 
+@pytest.mark.core
 def test_killing_a_node_cancels_the_round_and_its_pending_store_reads_and_the_survivor_rejoins(
     address: str,
 ) -> None:
@@ -104,14 +93,14 @@ def test_killing_a_node_cancels_the_round_and_its_pending_store_reads_and_the_su
             local_node.request_store(StoreOperation.GET, ("x",), timeout_s=0.01)
         with ThreadPoolExecutor() as pool:
             waits = pool.submit(local_node.request_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
-            peer.kill()
+            peer.close()
             assert isinstance(waits.exception(DEADLINE_S), RoundCanceledError)
         assert await_cancellation(local_node) == f"{process_name(peer.pid)} was lost: killed by SIGKILL"
         assert local_node.join().number == 2
         local_node.finished()
         assert local_node.all_finished(DEADLINE_S)
     finally:
-        peer.kill()
+        peer.close()
         local_node.close("the test is over")
 
 
@@ -154,14 +143,14 @@ def test_a_node_evicted_while_suspended_by_sigstop_joins_a_new_round_after_sigco
     try:
         local_node.join()
         peer.joined()
-        peer.send(signal.SIGSTOP)
+        peer.send_signal(signal.SIGSTOP)
         assert "was lost: process stopped (SIGSTOP)" in await_cancellation(local_node)
         assert local_node.join().number == 2
-        peer.send(signal.SIGCONT)
+        peer.send_signal(signal.SIGCONT)
         assert "is waiting to join" in await_cancellation(local_node)
         assert local_node.join().number == peer.joined() == 3
     finally:
-        peer.kill()
+        peer.close()
         local_node.leave()
 
 
@@ -178,7 +167,7 @@ def test_no_round_forms_without_node_0_if_node_0_is_the_master_address(address: 
         try:
             assert len(waits.result(DEADLINE_S).nodes) == 2
         finally:
-            peer.kill()
+            peer.close()
             local_node.leave()
 
 
@@ -187,5 +176,6 @@ def test_connect_raises_for_a_placeholder_run_id_a_malformed_address_or_a_closed
         node(address, "none")
     with pytest.raises(UsageError, match="a test: 'host:port' is not an address"):
         node("host:port", "run")
-    with closed_port() as port, pytest.raises(LighthouseUnreachable, match="nothing is listening on port"):
+    port = reserve_ports()
+    with pytest.raises(LighthouseUnreachable, match="nothing is listening on port"):
         node(f"127.0.0.1:{port}", "run", connect_timeout_s=0.2)

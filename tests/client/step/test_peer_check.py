@@ -11,7 +11,7 @@ from procguard.client.step.state_check import StateCheck
 from procguard.errors import CollectiveAborted, CollectiveTimeout
 from procguard.wire.divergence import StateChecksum, append_checksum, split_checksum
 from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER
-from tests.client.fakes import DEADLINE_S, FakeMembership, notice, participant, quorum
+from tests.client.fakes import FakeMembership, notice, participant, quorum
 from tests.client.step.test_replica import Harness, packed, synced_peers
 from tests.client.step.test_standing import (  # noqa: F401  # the fixture is autouse
     no_thread_is_left,
@@ -20,6 +20,7 @@ from tests.client.step.test_standing import (  # noqa: F401  # the fixture is au
     standing,
     take_step,
 )
+from tests.harness.waiting import DEADLINE_S
 
 EVERY = 6
 

@@ -36,7 +36,6 @@ from procguard.errors import (
 from procguard.system.threads import JobThread
 from procguard.wire.messages import Notice, Participant, Phase, Quorum, QuorumId
 from tests.client.fakes import (
-    DEADLINE_S,
     EPOCH,
     LEFT,
     STOPPED,
@@ -48,6 +47,7 @@ from tests.client.fakes import (
     participant,
     quorum,
 )
+from tests.harness.waiting import DEADLINE_S
 
 SECOND = timedelta(seconds=1)
 RULES = StepOptions(

@@ -14,7 +14,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -33,11 +32,11 @@ from procguard.wire.messages import (
     Settings,
     Welcome,
 )
-from tests.adapters.communication.test_contract import eventually
 from tests.client.fakes import Clock
-from tests.lighthouse.running import free_ports
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
-REPOSITORY = Path(__file__).parent.parent.parent.parent
 ENVIRON = {"PROCGUARD_GUARD": "127.0.0.1:29520", "PROCGUARD_WORKER_ID": "a"}
 WELCOME = Welcome(5, Incarnation(5, 1), 1, 0, Settings(1.0, 10.0, 10.0, 10.0, 0.0))
 
@@ -271,11 +270,11 @@ def test_the_heartbeat_thread_keeps_sending_during_a_long_command() -> None:
         adapter.set_heartbeat_callback(received.append)
         adapter.register_worker("a")
         with Heart(lambda command, arguments: released.wait(20), environ=adapter.environment("a")) as heart:
-            assert eventually(lambda: heart.connected)
+            until(lambda: heart.connected)
             asking = threading.Thread(target=adapter.send_command, args=("a", "save"))
             asking.start()
             before = len(received)
-            assert eventually(lambda: len(received) > before + 5)
+            until(lambda: len(received) > before + 5)
             assert heart.beat() is True
             released.set()
             asking.join()
@@ -285,20 +284,20 @@ def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
     received: list[str] = []
     # The guard listens on two consecutive ports, so find a free pair. With a port chosen by the kernel,
     # another process could be using the next one.
-    port = free_ports()
+    port = reserve_ports()
     first = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
     first.initialize()
     first.register_worker("a")
     with Heart(environ=first.environment("a")) as heart:
-        assert eventually(lambda: heart.connected)
+        until(lambda: heart.connected)
         first.close()
 
         second = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
         second.initialize()
         second.set_heartbeat_callback(received.append)
         second.register_worker("a")
-        assert eventually(lambda: received)
-        assert eventually(lambda: second.connected_workers() == ["a"])
+        until(lambda: received)
+        until(lambda: second.connected_workers() == ["a"])
         second.close()
 
 
@@ -313,7 +312,7 @@ def test_module_level_beat_sends_heartbeats_under_a_guard_and_returns_false_with
         environ = {**os.environ, **adapter.environment("a"), "PYTHONPATH": str(REPOSITORY)}
         process = subprocess.Popen([sys.executable, "-c", program], env=environ)
         try:
-            assert eventually(lambda: len(received) >= 3)
+            until(lambda: len(received) >= 3)
         finally:
             process.kill()
             process.wait()
@@ -341,7 +340,7 @@ def test_a_forked_child_sends_heartbeats_on_its_own_connection() -> None:
                 assert adapter._connections is not None
                 return len(adapter._connections._workers["a"])
 
-            assert eventually(lambda: connection_count() == 2)
+            until(lambda: connection_count() == 2)
         finally:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()

@@ -18,7 +18,8 @@ import pytest
 from procguard.errors import GuardError, GuardUnreachable, UsageError
 from procguard.guard.control.client import ControlClient
 from procguard.guard.control.socket_file import Peer, listen_at, listener_pid
-from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard
+from tests.guard.fake_guard import FakeCommands, fake_guard
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

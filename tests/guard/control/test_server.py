@@ -27,8 +27,8 @@ from procguard.guard.control.protocol import REQUEST_BYTES_MAX
 from procguard.guard.control.registry import running_guards
 from procguard.guard.control.server import CONNECTIONS_MAX, REQUEST_INTERVAL_S, ControlServer
 from procguard.guard.control.socket_file import listener_pid
-from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard, worker
-from tests.guard.programs import until
+from tests.guard.fake_guard import FakeCommands, fake_guard, worker
+from tests.harness.waiting import DEADLINE_S, until
 
 STATUS = b'{"verb": "status"}\n'
 TASKS = b'{"verb": "tasks"}\n'

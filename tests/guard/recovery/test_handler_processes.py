@@ -10,7 +10,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +20,8 @@ from procguard.config.worker import WorkerConfig
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
 from procguard.process.manager import ProcessManager
+from tests.harness.waiting import DEADLINE_S, until
 
-DEADLINE_S = 60.0
 CONFIGS = {
     name: WorkerConfig(worker_id=name, command=("sleep", "1000"), tasks=(f"t{name}",)) for name in "abc"
 }
@@ -93,6 +92,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
                 os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kill_point_index", [1, 3, 4, 5])
 def test_new_guard_completes_the_task_reassignment_that_a_killed_guard_began(
     directory: Path, kill_point_index: int
@@ -121,7 +121,4 @@ def test_new_guard_completes_the_task_reassignment_that_a_killed_guard_began(
         assert sorted(held) == ["ta", "tb", "tc"]
         assert state.get_worker_state("a")["left_out"] == "its tasks were reassigned to b"
     state.close()
-    deadline = time.monotonic() + DEADLINE_S
-    while worker_pids(directory) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert worker_pids(directory) == {}
+    until(lambda: worker_pids(directory) == {}, "the workers exit")

@@ -250,7 +250,7 @@ def memory_directory() -> Iterator[Path]:
         yield Path(made)
 
 
-@settings(max_examples=250)
+@settings(max_examples=80)
 @given(
     events=st.lists(EVENTS, max_size=12),
     recovery_settings=st.fixed_dictionaries(

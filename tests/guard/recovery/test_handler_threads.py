@@ -15,8 +15,7 @@ import pytest
 from procguard.guard.recovery.failures import OutcomeKind, RecoveryOutcome
 from tests.guard.recovery.test_handler_random import memory_directory
 from tests.guard.recovery.world import Guard, World, workers_with_tasks
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 
 def guard_of(world: World, configs: str = "abcd", **hooks: object) -> Guard:

@@ -16,8 +16,8 @@ import pytest
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
 from procguard.process.health.events import HealthStatus
-from tests.guard.programs import until
 from tests.guard.recovery.world import FakeManager, World, by_id, worker
+from tests.harness.waiting import until
 
 CONFIGS = by_id(
     worker("slow"),

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import logging
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from procguard.errors import StateError, UsageError
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import Document
 from procguard.process.restart_policy import RestartHistory
+from tests.harness.waiting import until
 
 
 @pytest.fixture
@@ -341,10 +341,7 @@ def test_reads_return_the_latest_state_without_waiting_for_a_slow_disk_write(pat
     others = [threading.Thread(target=state.add_task, args=(f"u{n}",), daemon=True) for n in range(5)]
     for other in others:
         other.start()
-    deadline = time.monotonic() + 30.0
-    while len(state.task_queue()) < 6 and time.monotonic() < deadline:
-        time.sleep(0.001)  # New tasks must become visible while the disk write is still blocked.
-    assert len(state.task_queue()) == 6
+    until(lambda: len(state.task_queue()) == 6, "the new tasks are visible while the disk write is blocked")
     release.set()
     for thread in (first, *others):
         thread.join(30.0)

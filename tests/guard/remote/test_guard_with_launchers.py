@@ -30,7 +30,7 @@ from procguard.process.remote_messages import (
     RemoteEvent,
     WorkerReport,
 )
-from tests.guard.programs import until
+from tests.harness.waiting import until
 
 CONFIG = """
 workers: [{worker_id: here, command: sleep 1000}]

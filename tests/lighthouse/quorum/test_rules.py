@@ -255,7 +255,7 @@ CONDITIONS = st.builds(
 )
 
 
-@settings(derandomize=True, max_examples=500)
+@settings(max_examples=500)
 @given(LIVE, PREVIOUS, CONDITIONS)
 def test_the_quorum_rules_hold_for_random_member_states(
     statuses: tuple[MemberStatus | None, ...], previous: QuorumClaim | None, conditions: Conditions

@@ -15,7 +15,7 @@ from procguard.process.health import failure_delivery as module
 from procguard.process.health.events import Cause, Failed, HealthStatus
 from procguard.process.health.failure_delivery import FailureDelivery, FailureDetails
 from procguard.process.health.reports import FailureReports
-from tests.guard.programs import DEADLINE_S, until
+from tests.harness.waiting import DEADLINE_S, until
 
 
 def failure(worker_id: str, at: float = 1.0) -> FailureDetails:

@@ -30,7 +30,8 @@ from procguard.process.exits import Exit, ExitKind, WorkerState
 from procguard.process.health import monitor as monitor_module
 from procguard.process.health import stacks
 from procguard.process.health.monitor import HealthStatus, ProcessMonitor
-from tests.guard.programs import DEADLINE_S, NOTIFY, WAIT, process, until
+from tests.guard.programs import NOTIFY, WAIT, process
+from tests.harness.waiting import DEADLINE_S, until
 
 LONG_TIMEOUT_S = 1000.0
 

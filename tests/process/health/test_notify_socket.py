@@ -40,7 +40,8 @@ from procguard.process.health.notify_socket import (
     parse,
     socket_path,
 )
-from tests.guard.programs import NOTIFY, process, until
+from tests.guard.programs import NOTIFY, process
+from tests.harness.waiting import until
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from procguard.process.health.events import Ended
 from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
 from procguard.process.health.process_tree import descendants
 from procguard.system.kernel_calls import pidfd_open
-from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter_of, until
+from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter_of
+from tests.harness.waiting import until
 
 
 @pytest.mark.parametrize("kind", ExitKind)

@@ -13,7 +13,8 @@ from procguard.process.health import stacks
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system.proc import signal_in_mask
-from tests.guard.programs import WAIT, process, state_letter_of, until
+from tests.guard.programs import WAIT, process, state_letter_of
+from tests.harness.waiting import until
 
 HANGS = """
 import faulthandler, sys, time

@@ -14,8 +14,8 @@ from procguard.errors import UsageError
 from procguard.process.health.active_checks import UrlCheck
 from procguard.process.health.events import UrlCheckDone, UrlCheckRule, UrlCheckStarted
 from procguard.process.health.url_checks import UrlChecks, check_health, parse_health_url
-from tests.guard.programs import until
-from tests.lighthouse.running import closed_port
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
 
 
 @contextlib.contextmanager
@@ -121,8 +121,8 @@ def test_stalled_tls_handshake_times_out() -> None:
 
 
 def test_refused_connection_fails_the_check() -> None:
-    with closed_port() as port:
-        is_healthy, message = check_health(f"http://127.0.0.1:{port}/", 1.0)
+    port = reserve_ports()
+    is_healthy, message = check_health(f"http://127.0.0.1:{port}/", 1.0)
     assert (is_healthy, message) == (False, "Connection refused")
 
 

@@ -16,7 +16,7 @@ import pytest
 from procguard.core import ProcessManager
 from procguard.process.health.process_tree import ProcessTree
 from procguard.process.output import forwarder
-from tests.guard.programs import until
+from tests.harness.waiting import until
 
 
 def run_to_exit(manager, script, log_file):

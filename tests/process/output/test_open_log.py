@@ -10,7 +10,7 @@ import pytest
 from procguard.core import ProcessManager
 from procguard.process.log_file import LogFile
 from procguard.process.output import open_log
-from tests.guard.programs import until
+from tests.harness.waiting import until
 
 LIMIT = 16 << 10
 

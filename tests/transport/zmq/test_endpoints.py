@@ -30,9 +30,8 @@ from procguard.transport.zmq.handshakes import HandshakeTracker
 from procguard.transport.zmq.notice_sockets import SOCKETS_COUNT
 from procguard.transport.zmq.sockets import SUBSCRIPTION_BYTES_MAX, WAIT_S_MAX, milliseconds
 from procguard.wire.messages import FRAME_BYTES_MAX
-from tests.lighthouse.running import free_ports
-
-DEADLINE_S = 30.0
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -115,7 +114,7 @@ def run(script: str) -> str:
 
 @pytest.fixture
 def free_port() -> int:
-    return free_ports()
+    return reserve_ports()
 
 
 def test_the_notice_port_is_the_main_port_plus_one(free_port):

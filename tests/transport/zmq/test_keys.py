@@ -32,9 +32,8 @@ from procguard.transport.zmq.key_files import add_key, make_directory, read_memb
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, fingerprint
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.messages import FRAME_BYTES_MAX
+from tests.harness.waiting import DEADLINE_S, until
 from tests.keys import Keys
-
-DEADLINE_S = 30.0
 
 
 @pytest.fixture
@@ -65,19 +64,23 @@ def member(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> Itera
         opened.close()
 
 
-def until(lighthouse: ZmqLighthouseTransport, enough: Callable[[list[Inbound]], object]) -> list[Inbound]:
+def events_until(
+    lighthouse: ZmqLighthouseTransport, enough: Callable[[list[Inbound]], object]
+) -> list[Inbound]:
     """Collect the lighthouse's events until the list of them satisfies ``enough``."""
     found: list[Inbound] = []
-    deadline = time.monotonic() + DEADLINE_S
-    while not enough(found):
-        assert time.monotonic() < deadline, found
+
+    def has_enough() -> object:
         lighthouse.wait(0.05)
-        found += lighthouse.drain(100)
+        found.extend(lighthouse.drain(100))
+        return enough(found)
+
+    until(has_enough, found.__repr__)
     return found
 
 
 def first(lighthouse: ZmqLighthouseTransport, kind: type) -> Inbound:
-    found = until(lighthouse, lambda found: any(isinstance(at, kind) for at in found))
+    found = events_until(lighthouse, lambda found: any(isinstance(at, kind) for at in found))
     return next(at for at in found if isinstance(at, kind))
 
 
@@ -115,7 +118,7 @@ def test_a_frame_sent_with_an_operator_key_is_tagged_as_coming_from_that_operato
         for _ in range(2):  # the second iteration covers peers that the lighthouse has already identified
             a.send(b"member")
             operator.send(b"operator")
-            found = until(lighthouse, lambda found: len(found) == 2)
+            found = events_until(lighthouse, lambda found: len(found) == 2)
             [theirs] = [at for at in found if isinstance(at, Frame)]
             [ours] = [at for at in found if isinstance(at, OperatorFrame)]
             assert theirs.payload == b"member"
@@ -134,7 +137,7 @@ def test_a_key_that_is_not_on_the_allow_list_is_rejected_on_both_lighthouse_port
         assert f"key {fingerprint(b.public)} from 127.0.0.1 was rejected" in refused.text
         a.send(b"member")
         a.listen(lighthouse.notice_port, [b"other"])
-        found = until(lighthouse, lambda found: Subscribed(b"other") in found and frames(found))
+        found = events_until(lighthouse, lambda found: Subscribed(b"other") in found and frames(found))
         assert frames(found) == [b"member"]
         assert Subscribed(b"topic") not in found
 
@@ -158,7 +161,7 @@ def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
         unauthorized.send(b"stranger")
         assert "PROCGUARD_KEYS" in first(lighthouse, HandshakeFailed).text
         a.send(b"member")
-        assert frames(until(lighthouse, frames)) == [b"member"]
+        assert frames(events_until(lighthouse, frames)) == [b"member"]
 
 
 def test_a_lighthouse_without_keys_reports_a_failed_handshake_if_a_member_uses_a_key(
@@ -197,7 +200,7 @@ def test_a_client_that_streams_data_without_authenticating_is_disconnected(light
         assert taken < PARTS_MANY, "the lighthouse must close the connection"
     with member(lighthouse, keys.member()) as a:
         a.send(b"member")
-        assert frames(until(lighthouse, frames)) == [b"member"]
+        assert frames(events_until(lighthouse, frames)) == [b"member"]
 
 
 # --- changes to the allow list while the lighthouse runs
@@ -207,7 +210,7 @@ def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
     c = read_member(add_key(keys.directory, KeyIdentity(MEMBER, "c")))
     with member(lighthouse, c) as newcomer:
         newcomer.send(b"hello")
-        found = until(lighthouse, frames)
+        found = events_until(lighthouse, frames)
         assert frames(found) == [b"hello"]
         [read] = [at for at in found if isinstance(at, AllowListReloaded)]
         assert "1 added (c)" in read.text
@@ -217,7 +220,7 @@ def test_frames_from_a_connected_member_are_dropped_after_its_key_is_revoked(lig
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.member("b")) as b:
         for one in (a, b):
             one.send(b"before")
-        until(lighthouse, lambda found: len(frames(found)) == 2)
+        events_until(lighthouse, lambda found: len(frames(found)) == 2)
         revoke_key(keys.directory, "b")
         lighthouse._allow_list_checked_at = float("-inf")  # force the periodic allow list check
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
@@ -225,7 +228,7 @@ def test_frames_from_a_connected_member_are_dropped_after_its_key_is_revoked(lig
         refused = first(lighthouse, KeyRefused)
         assert refused.counter == "frames of revoked keys"
         a.send(b"after")
-        assert frames(until(lighthouse, frames)) == [b"after"]
+        assert frames(events_until(lighthouse, frames)) == [b"after"]
 
 
 def test_frames_sent_over_the_pub_sub_connection_are_dropped_after_the_key_is_revoked(lighthouse, keys):
@@ -233,7 +236,9 @@ def test_frames_sent_over_the_pub_sub_connection_are_dropped_after_the_key_is_re
         for one, topic in ((a, b"a"), (b, b"b")):
             one.listen(lighthouse.notice_port, [topic])
             one.send_one_way(topic + b" before")
-        until(lighthouse, lambda found: {OneWayFrame(b"a before"), OneWayFrame(b"b before")} <= set(found))
+        events_until(
+            lighthouse, lambda found: {OneWayFrame(b"a before"), OneWayFrame(b"b before")} <= set(found)
+        )
         revoke_key(keys.directory, "b")
         lighthouse._allow_list_checked_at = float("-inf")  # force the periodic allow list check
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text

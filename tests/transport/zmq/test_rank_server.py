@@ -13,8 +13,7 @@ from procguard.errors import UsageError
 from procguard.transport.base import Frame
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.rank_server import ZmqRankServer
-
-DEADLINE_S = 30.0
+from tests.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

@@ -18,9 +18,8 @@ from procguard.errors import ConfigError
 from procguard.web.access import connections
 from procguard.web.access.gate import BODY_BYTES_MAX
 from procguard.web.server import WebServer
+from tests.harness.waiting import DEADLINE_S
 from tests.web.fake_site import HOST, FakePageGuard, fake_site
-
-DEADLINE_S = 30.0
 
 
 def connect(url: str) -> socket.socket:

@@ -11,9 +11,8 @@ import pytest
 
 from procguard.errors import GuardError
 from tests.guard.fake_guard import worker
+from tests.harness.waiting import DEADLINE_S
 from tests.web.fake_site import FakePageGuard, fake_site
-
-DEADLINE_S = 30.0
 
 
 @pytest.fixture

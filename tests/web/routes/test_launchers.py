@@ -17,10 +17,10 @@ import pytest
 
 from procguard.process.remote_messages import LOG_PART_BYTES_MAX, CommandVerb
 from procguard.web.access.gate import BODY_BYTES_MAX
+from tests.harness.waiting import DEADLINE_S, until
 from tests.web.fake_remote import FakeRemote
 from tests.web.fake_site import fake_site
 
-DEADLINE_S = 30.0
 LAUNCHER, OTHER = "0" * 32, "1" * 32
 WORKER = {"state": "running"}
 
@@ -72,12 +72,10 @@ def test_a_long_poll_returns_as_soon_as_a_command_is_queued_for_its_worker(
     register(client)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(beat, client, wait_s=60)
-        until = time.monotonic() + DEADLINE_S
-        while not remote.heartbeats and time.monotonic() < until:
-            time.sleep(0.001)
+        until(lambda: remote.heartbeats)
         remote.command("another")
         remote.command("r0", CommandVerb.STOP)
-        (command,) = waiting.result(DEADLINE_S).json()["commands"]
+        (command,) = waiting.result(DEADLINE_S / 2).json()["commands"]
     assert (command["number"], command["verb"]) == (1, "stop")
     assert beat(client, received=1, wait_s=0.01).json()["commands"] == []
 
@@ -86,12 +84,10 @@ def test_a_second_long_poll_from_the_same_launcher_makes_the_first_one_return(cl
     register(client)
     with ThreadPoolExecutor() as threads:
         waits = [threads.submit(beat, client, wait_s=60), threads.submit(beat, client, wait_s=60)]
-        until = time.monotonic() + DEADLINE_S
-        while not any(wait.done() for wait in waits) and time.monotonic() < until:
-            time.sleep(0.001)
+        until(lambda: any(wait.done() for wait in waits))
         assert [wait.done() for wait in waits].count(True) == 1
         beat(client, wait_s=0.01)
-        assert all(wait.result(DEADLINE_S).status_code == 200 for wait in waits)
+        assert all(wait.result(DEADLINE_S / 2).status_code == 200 for wait in waits)
 
 
 def test_a_log_upload_is_stored_as_raw_bytes_unless_it_is_too_large_or_for_an_unknown_stream(
@@ -121,12 +117,10 @@ def test_pending_long_polls_return_200_when_the_server_shuts_down(remote: FakeRe
             client.base_url = httpx.URL(url)
             register(client)
             waiting = threads.submit(beat, client, wait_s=60)
-            until = time.monotonic() + DEADLINE_S
-            while not remote.heartbeats and time.monotonic() < until:
-                time.sleep(0.001)
+            until(lambda: remote.heartbeats)
             began = time.monotonic()
-        assert waiting.result(DEADLINE_S).status_code == 200
-        assert time.monotonic() - began < DEADLINE_S
+        assert waiting.result(DEADLINE_S / 2).status_code == 200
+        assert time.monotonic() - began < DEADLINE_S / 2
 
 
 def test_requests_for_a_worker_whose_id_is_logs_are_not_mistaken_for_log_uploads(

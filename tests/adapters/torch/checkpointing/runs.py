@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
-import time
 import warnings
-from contextlib import closing, suppress
 
 import pytest
 import torch
@@ -17,19 +13,11 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.system.network.servers import ReservedPort
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.jobs import require_fsdp2
-from tests.forkserver import Child
-
-DEADLINE_S = 90
-
-
-def until(condition, details=lambda: ""):
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, details()
-        time.sleep(0.01)
+from tests.harness.job import Job
+from tests.harness.ports import reserve_ports
+from tests.harness.waiting import LONG_DEADLINE_S
 
 
 def assert_equals_reference(place, steps, prefix=None):
@@ -60,42 +48,34 @@ def exported(directory, *options):
     return safetensors.load(file.read_bytes())
 
 
-class Runs:
+class Runs(Job):
     """Runs of the training script that share a checkpoint directory and an event journal."""
 
+    deadline_s = LONG_DEADLINE_S
+
     def __init__(self, forkserver, directory):
-        self._forkserver, self.directory = forkserver, directory
+        super().__init__(directory)
+        self._forkserver = forkserver
         self.checkpoints = CheckpointDirectory(directory / "checkpoints")
-        self._children = []
 
     def start(self, *words, ranks=2, keepers=None, environ=None, **options):
         """Start one replica. ``keepers`` lists the snapshot keeper of each rank's node."""
         if "--fsdp" in words:
             require_fsdp2()
-        with closing(ReservedPort()) as held:
-            place = {"WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": held.port}
+        place = {"WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": reserve_ports()}
+        arguments = self.directory, "--options", json.dumps(options), *words
         started = []
         for rank in range(ranks):
-            child = Child(self.directory / f"{len(self._children)}.log")
             own = place | {"RANK": rank} | (keepers[rank].environment if keepers else {}) | (environ or {})
-            arguments = [str(self.directory), "--options", json.dumps(options), *words]
-            self._forkserver.start(child, arguments, {name: str(value) for name, value in own.items()})
-            self._children.append(child)
-            started.append(child)
+            started.append(self.fork(self._forkserver, *arguments, **own))
         return started
-
-    def wait(self, children):
-        until(lambda: all(child.code is not None for child in children), self.logs)
-        return [child.code for child in children]
 
     def run(self, *words, code=0, **options):
         codes = self.wait(self.start(*words, **options))
         assert set(codes) == {code}, self.logs()
 
     def events(self, name):
-        journal = self.directory / "journal"
-        lines = journal.read_text().split("\n")[:-1] if journal.exists() else []
-        return [event for event in map(json.loads, lines) if event["event"] == name]
+        return [event for event in map(json.loads, self.lines("journal")) if event["event"] == name]
 
     def starts(self):
         """Return the step at which each replica started or resumed, in launch order."""
@@ -104,15 +84,3 @@ class Runs:
     def assert_trained(self, steps):
         assert self.checkpoints.steps()[0] == steps, self.logs()
         assert_equals_reference(self.checkpoints.dir_of(steps), steps)
-
-    def kill(self):
-        for child in self._children:
-            if child.pid and child.code is None:
-                with suppress(ProcessLookupError):
-                    os.kill(child.pid, signal.SIGKILL)
-        self.wait(self._children)
-
-    def logs(self):
-        return "\n".join(
-            f"--- {path.name}\n{path.read_text()[-2500:]}" for path in self.directory.glob("*.log")
-        )

@@ -41,7 +41,7 @@ class Adapted(nn.Module):
         self.head = nn.Linear(WIDTH, 1)
 
 
-class Job:
+class FineTuning:
     def __init__(self, path, **options):
         self.model = Adapted()
         self.optimizer = torch.optim.AdamW(self.model.head.parameters())
@@ -75,7 +75,7 @@ def start(tmp_path, monkeypatch):
     jobs = []
 
     def start():
-        jobs.append(Job(tmp_path, snapshot_every=1))
+        jobs.append(FineTuning(tmp_path, snapshot_every=1))
         return jobs[-1]
 
     with closing(keeper.SnapshotKeeper()) as snapshot_keeper:
@@ -152,7 +152,7 @@ def test_an_unchanged_parameter_is_not_copied_again_even_after_one_change(start)
 
 def save(path, change=lambda model: None):
     """Resume, train one step, and return the checkpoint, after checking it with stock ``dcp.load``."""
-    job = Job(path, keep_checkpoints=2)
+    job = FineTuning(path, keep_checkpoints=2)
     change(job.model)
     job.step()
     job.checkpointer.close()
@@ -170,11 +170,11 @@ def own_layers(checkpoint):
 
 def test_checkpoints_share_frozen_parameters_and_a_copy_of_one_resumes(tmp_path):
     assert [own_layers(save(tmp_path / "job")) for _ in range(4)] == [2, 0, 0, 0]
-    saved = Job(tmp_path / "job")
+    saved = FineTuning(tmp_path / "job")
     saved.checkpointer.close()
     shutil.copytree(tmp_path / "job/step-000000004.dcp", copy := tmp_path / "copy/step-000000004.dcp")
     shutil.rmtree(tmp_path / "job")
-    resumed = Job(copy.parent)
+    resumed = FineTuning(copy.parent)
     resumed.checkpointer.close()
     torch.testing.assert_close(resumed.model.state_dict(), saved.model.state_dict(), rtol=0, atol=0)
     # A reader of format 1 would look for all chunks in one file.
@@ -211,7 +211,7 @@ def test_a_damaged_file_is_not_linked(tmp_path, damage):
 def test_the_last_checkpoint_with_finite_frozen_parameters_is_kept(tmp_path):
     finite = save(tmp_path)
     for _ in range(3):
-        job = Job(tmp_path, keep_checkpoints=1)
+        job = FineTuning(tmp_path, keep_checkpoints=1)
         job.model.teacher.weight.data[-1, -1] = torch.nan
         job.step()
         job.checkpointer.close()

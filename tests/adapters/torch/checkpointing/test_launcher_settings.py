@@ -21,7 +21,7 @@ from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Job
 from procguard.snapshots.owners import Ownership, check_owner
-from tests.adapters.torch.checkpointing.runs import until
+from tests.harness.waiting import until
 
 
 def model_and_optimizer():

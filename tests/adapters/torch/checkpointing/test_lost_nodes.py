@@ -8,13 +8,17 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+
+from tests.harness.job import PROCGUARD_RUN
+from tests.lighthouse.running import PATIENT
 
 pytest.importorskip("torch")
 
@@ -23,14 +27,15 @@ from procguard.main import main
 from procguard.snapshots.mirrors import store
 from procguard.snapshots.slots import snapshots_in
 from tests.adapters.torch.checkpointing import test_ranks, trainer
-from tests.adapters.torch.checkpointing.runs import DEADLINE_S, until
 from tests.adapters.torch.jobs import require_fsdp2
+from tests.harness.waiting import LONG_DEADLINE_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
 
 forkserver, runs, make_keeper = test_ranks.forkserver, test_ranks.runs, test_ranks.make_keeper
 
 FSDP = ("--fsdp", "--checkpointer")
 NO_MIRRORS = {"PROCGUARD_MIRRORS": 0}
-PATIENT = ("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000")
 
 
 def lose(node):
@@ -46,7 +51,7 @@ def mirrored_steps(node):
 def train_until_hung(runs, *words, keepers, holder, **options):
     """Hang all ranks in step 8, and kill them. Return the newest step of the mirrors on ``holder``."""
     runs.start(*words, "--pause=0.05", "--faults=8:*:hang", ranks=len(keepers), keepers=keepers, **options)
-    until(lambda: len(runs.events("hang")) == len(keepers), runs.logs)
+    runs.until(lambda: len(runs.events("hang")) == len(keepers))
     runs.kill()
     return max(mirrored_steps(holder), default=0)
 
@@ -72,7 +77,6 @@ def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper,
     runs.assert_trained(12)
 
 
-@pytest.mark.slow
 def test_mirrors_outlive_a_restart_and_protect_the_job_before_its_first_step(runs, make_keeper):
     keepers = lost, survivor = [make_keeper(), make_keeper()]
     mirrored = train_until_hung(runs, *FSDP, keepers=keepers, holder=survivor, snapshot_every=1)
@@ -85,7 +89,7 @@ def test_mirrors_outlive_a_restart_and_protect_the_job_before_its_first_step(run
 
 
 def until_saved(runs):
-    until(runs.checkpoints.steps, runs.logs)
+    runs.until(runs.checkpoints.steps)
     return runs.checkpoints.steps()
 
 
@@ -94,7 +98,6 @@ def test_a_replicated_model_is_not_mirrored(runs, make_keeper):
     assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) == 0
 
 
-@pytest.mark.slow
 def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollback_after_a_loss(
     runs, make_keeper, monkeypatch
 ):
@@ -108,17 +111,16 @@ def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollbac
     assert "Going back from step 7 to step 0" in runs.logs()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2], ids=["only node", "one of two nodes"])
 def test_a_resume_waits_for_a_leaving_node_with_a_slow_disk(runs, make_keeper, monkeypatch, size):
     keepers = [make_keeper() for _ in range(size)]
     words = FSDP[2 - size :]
     train_until_hung(runs, *words, keepers=keepers, holder=keepers[0], environ=NO_MIRRORS, snapshot_every=1)
     disk = threading.Event()
-    monkeypatch.setattr(os, "fsync", lambda _: disk.wait(DEADLINE_S))
+    monkeypatch.setattr(os, "fsync", lambda _: disk.wait(LONG_DEADLINE_S))
     keepers[0].before_leaving()
     children = runs.start(*words, ranks=1, keepers=keepers[1:] or [make_keeper()])
-    until(lambda: "Waiting for the node that left" in runs.logs(), runs.logs)
+    runs.until(lambda: "Waiting for the node that left" in runs.logs())
     disk.set()
     assert runs.wait(children) == [0]
     assert runs.starts() == [0, 7]
@@ -142,7 +144,7 @@ def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
             )
             for each in range(2)
         )
-        until(lambda: len(runs.events("step")) > 10, runs.logs)
+        runs.until(lambda: len(runs.events("step")) > 10)
         os.kill(writer.pid, signal.SIGKILL if keeps_lighthouse else signal.SIGSTOP)
         if not keeps_lighthouse:
             stack.close()
@@ -151,16 +153,14 @@ def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
     runs.assert_trained(saved)
 
 
-@pytest.mark.slow
 def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
     with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0, "NUM_REPLICA_GROUPS": 1}
         keepers = [make_keeper(), make_keeper()]
         runs.start("--fsdp", "--steps=100000", "--pause=0.05", keepers=keepers, environ=job)
         pattern = re.compile(r"Saved: snapshot .* ago, mirror .* ago, no checkpoint")
-        until(
+        runs.until(
             lambda: pattern.search(CliRunner().invoke(main, ["status", "--lighthouse", address]).output),
-            runs.logs,
         )
 
 
@@ -175,37 +175,34 @@ runpy.run_module("procguard.agent", run_name="__main__")
 
 
 @contextmanager
-def two_launchers(runs, *words, nnodes, fault, mirrors, python=("-m", "procguard.agent")):
-    """Run ``procguard-run`` on two nodes. ``fault`` and ``python`` apply to the second."""
-    with ExitStack() as stack:
+def two_launchers(runs, *words, nnodes, fault, mirrors, launcher=PROCGUARD_RUN):
+    """Run ``procguard-run`` on two nodes. ``fault`` and ``launcher`` apply to the second."""
+    with lighthouse(*PATIENT) as address:
         options = [f"--nnodes={nnodes}", "--nproc-per-node=2", "--max-restarts=2", "--rdzv-id=job"]
-        options += [
-            "--rdzv-backend=procguard",
-            f"--rdzv-endpoint={stack.enter_context(lighthouse(*PATIENT))}",
-        ]
-        options += ["--local-addr=127.0.0.1", "--rdzv-conf=last_call_timeout=10", trainer.__file__]
-        options += [runs.directory, *words, "--pause=0.3", "--options", '{"snapshot_every": 1}']
-        environ = os.environ | {"PROCGUARD_MIRRORS": str(mirrors), "OMP_NUM_THREADS": "1"}
-        commands = ["-m", "procguard.agent", *options], [*python, *options, f"--faults=8:*:{fault}"]
-        nodes = []
-        for index, command in enumerate(commands):
-            log = stack.enter_context(open(runs.directory / f"node{index}.log", "w"))
-            place = {"stdout": log, "stderr": log, "env": environ, "cwd": runs.directory}
-            nodes.append(stack.enter_context(subprocess.Popen([sys.executable, *command], **place)))
-            stack.callback(nodes[-1].kill)
-        yield nodes
+        options += ["--rdzv-backend=procguard", f"--rdzv-endpoint={address}"]
+        options += ["--local-addr=127.0.0.1", "--rdzv-conf=last_call_timeout=10"]
+        arguments = [runs.directory, *words, "--pause=0.3", "--options", '{"snapshot_every": 1}']
+        node = partial(runs.launch, Path(trainer.__file__), *options, PROCGUARD_MIRRORS=mirrors)
+        try:
+            yield (
+                node(arguments=arguments, name="node0"),
+                node(arguments=[*arguments, f"--faults=8:*:{fault}"], launcher=launcher),
+            )
+        finally:
+            runs.kill()
 
 
-@pytest.mark.chaos
+@pytest.mark.sample(1)
 def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(runs):
     require_fsdp2()
-    with two_launchers(runs, *FSDP, nnodes="1:2", fault=94, mirrors=False, python=("-c", SLOW_DISK)) as nodes:
-        assert nodes[0].wait(4 * DEADLINE_S) == 0, runs.logs()
+    with two_launchers(
+        runs, *FSDP, nnodes="1:2", fault=94, mirrors=False, launcher=(sys.executable, "-c", SLOW_DISK)
+    ) as nodes:
+        assert nodes[0].wait() == 0, runs.logs()
     assert runs.starts()[-1] == 7, runs.logs()
     runs.assert_trained(12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "mirrors"),
     [(FSDP, True), pytest.param(FSDP[1:], False, marks=pytest.mark.chaos)],
@@ -214,8 +211,8 @@ def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(run
 def test_procguard_run_saves_when_the_other_node_is_killed_and_no_round_can_form(runs, words, mirrors):
     require_fsdp2()
     with two_launchers(runs, *words, nnodes=2, fault="hang", mirrors=mirrors) as nodes:
-        until(runs.checkpoints.path.exists, runs.logs)
-        until(lambda: len(runs.events("hang")) == 2, runs.logs)
+        runs.until(runs.checkpoints.path.exists)
+        runs.until(lambda: len(runs.events("hang")) == 2)
         nodes[1].kill()
         (saved,) = until_saved(runs)
     assert saved > 0

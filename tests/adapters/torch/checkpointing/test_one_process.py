@@ -37,7 +37,8 @@ from procguard.errors import CheckpointError, UnsupportedState, UsageError
 from procguard.snapshots import directory, keeper, layouts
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.checkpointing import trainer
-from tests.adapters.torch.checkpointing.runs import assert_equals_reference, until
+from tests.adapters.torch.checkpointing.runs import assert_equals_reference
+from tests.harness.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
 

@@ -11,9 +11,8 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
-import sys
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -28,9 +27,13 @@ from procguard.main import main
 from procguard.snapshots import keeper
 from procguard.snapshots.keeper import SnapshotKeeper
 from tests.adapters.torch.checkpointing import trainer
-from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, exported, until
+from tests.adapters.torch.checkpointing.runs import Runs, exported
 from tests.adapters.torch.jobs import require_fsdp2
-from tests.forkserver import ForkServer
+from tests.harness.forkserver import ForkServer
+from tests.harness.waiting import LONG_DEADLINE_S
+from tests.lighthouse.running import PATIENT
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
 
 MODES = pytest.mark.parametrize(
     "mode", [(), ("--fsdp",), ("--checkpointer",), ("--checkpointer", "--fsdp")], ids=" ".join
@@ -39,7 +42,7 @@ MODES = pytest.mark.parametrize(
 
 @pytest.fixture(scope="module")
 def forkserver():
-    with closing(ForkServer(trainer.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+    with closing(ForkServer(trainer.__name__)) as forkserver:
         yield forkserver
 
 
@@ -47,7 +50,7 @@ def forkserver():
 def runs(forkserver, tmp_path):
     runs = Runs(forkserver, tmp_path)
     yield runs
-    runs.kill()
+    runs.close()
 
 
 @pytest.fixture
@@ -58,6 +61,8 @@ def make_keeper(monkeypatch):
         yield lambda: stack.enter_context(closing(SnapshotKeeper()))
 
 
+@pytest.mark.sample(1)
+@pytest.mark.core
 @MODES
 def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, make_keeper, mode):
     keepers = [make_keeper()] * 2
@@ -151,7 +156,7 @@ def test_each_pipeline_stage_restores_its_own_weights_and_a_different_world_size
 
 def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_back(runs):
     runs.run("--fsdp", "--steps", "4")
-    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+    with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 2}
         replicas = [
             runs.start("--fsdp", "--steps", "9", environ=job | {"REPLICA_GROUP_ID": each}, checkpoint_every=3)
@@ -167,12 +172,12 @@ def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_
 def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_own_state(runs, make_keeper):
     keepers = [[make_keeper()] * 2 for _ in range(3)]
     options = {"check_state_every": 4, "snapshot_every": 1, "checkpoint_every": 5}
-    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+    with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}
         for replica, words in enumerate([["--corrupt-at=4"], [], []]):
             environ = job | {"REPLICA_GROUP_ID": replica}
             runs.start(*words, "--faults=8:*:hang", keepers=keepers[replica], environ=environ, **options)
-        until(lambda: len(runs.events("hang")) == 6 and runs.checkpoints.steps(), runs.logs)
+        runs.until(lambda: len(runs.events("hang")) == 6 and runs.checkpoints.steps())
         runs.kill()
     runs.run(keepers=keepers[0])
     assert runs.starts()[-1] == 5
@@ -180,7 +185,7 @@ def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_
 
 
 def test_the_error_about_different_final_weights_names_the_replica_that_had_diverged(runs):
-    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+    with lighthouse(*PATIENT) as address:
         job, ranks = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
         for replica, words in enumerate([[], ["--corrupt-at=5"], []]):
             ranks += runs.start(
@@ -195,7 +200,7 @@ def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume
     runs, make_keeper, words
 ):
     keepers = [[make_keeper()] * 2 for _ in range(3)]
-    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+    with lighthouse(*PATIENT) as address:
         job, replicas = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
         for replica, fault in enumerate([["--corrupt-at=10", "--pause=0.2"], [], []]):
             options = {"keepers": keepers[replica], "environ": job | {"REPLICA_GROUP_ID": replica}}
@@ -209,15 +214,14 @@ def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume
 
 
 def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
-    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+    with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
         runs.start(
             "--steps=100000", "--pause=0.05", keepers=[make_keeper()] * 2, environ=job, checkpoint_every=5
         )
         pattern = re.compile(r"Saved: snapshot .* ago, checkpoint of step \d*[05] .* ago\n")
-        until(
+        runs.until(
             lambda: pattern.search(CliRunner().invoke(main, ["status", "--lighthouse", address]).output),
-            runs.logs,
         )
 
 
@@ -227,8 +231,8 @@ def test_a_hung_job_writes_its_newest_snapshot_as_a_checkpoint_when_the_lighthou
         runs.start(
             "--steps=100000", "--faults=5:*:hang", keepers=[make_keeper()] * 2, environ=job, snapshot_every=1
         )
-        until(lambda: len(runs.events("hang")) == 2, runs.logs)
-    until(runs.checkpoints.steps, runs.logs)
+        runs.until(lambda: len(runs.events("hang")) == 2)
+    runs.until(runs.checkpoints.steps)
     runs.assert_trained(4)
 
 
@@ -278,7 +282,7 @@ def test_an_fsdp_job_resumes_from_snapshots_after_its_two_nodes_swap_ranks(runs,
 
 def test_a_second_job_exits_with_an_error_and_changes_nothing_if_the_checkpoint_dir_is_in_use(runs):
     runs.start("--faults", "2:0:hang", ranks=1)
-    until(lambda: runs.events("hang"), runs.logs)
+    runs.until(lambda: runs.events("hang"))
     before = sorted(runs.checkpoints.path.rglob("*"))
     runs.run(code=2)
     assert f"{str(runs.checkpoints.path)!r} is in use" in runs.logs()
@@ -299,7 +303,7 @@ def test_a_damaged_shard_makes_all_ranks_load_an_older_checkpoint(runs):
 def test_sigterm_to_the_trainer_and_its_loader_workers_still_saves_a_checkpoint_and_exits_with_143(runs):
     psutil = pytest.importorskip("psutil")
     (child,) = runs.start("--workers", "2", "--steps", "100000", ranks=1)
-    until(lambda: len(runs.events("step")) > 3, runs.logs)
+    runs.until(lambda: len(runs.events("step")) > 3)
     process = psutil.Process(child.pid)
     for each in (*process.children(), process):
         each.terminate()
@@ -309,12 +313,9 @@ def test_sigterm_to_the_trainer_and_its_loader_workers_still_saves_a_checkpoint_
 
 def launch(runs, *words, shutdown_timeout=1):
     """Start the training script on two ranks under ``procguard-run``."""
-    command = [sys.executable, "-m", "procguard.agent", "--nproc-per-node=2", "--max-restarts=1"]
-    script = [trainer.__file__, runs.directory, "--options", '{"snapshot_every": 1}', *words]
-    with open(runs.directory / "launcher.log", "a") as log:
-        return subprocess.Popen(
-            [*command, f"--shutdown-timeout={shutdown_timeout}", *script], stdout=log, stderr=log
-        )
+    options = "--nproc-per-node=2", "--max-restarts=1", f"--shutdown-timeout={shutdown_timeout}"
+    arguments = runs.directory, "--options", '{"snapshot_every": 1}', *words
+    return runs.launch(Path(trainer.__file__), *options, arguments=arguments)
 
 
 DRAINED = """\
@@ -323,7 +324,7 @@ from procguard.adapters.torch import prepare
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 manager, model, optimizer, _ = prepare(model, optimizer, None, checkpoint_dir="checkpoints")
-while "is back" not in (log := pathlib.Path("log").read_text()) and "is not restarted" not in log:
+while "is back" not in (log := pathlib.Path("node.log").read_text()) and "is not restarted" not in log:
     optimizer.zero_grad()
     model(torch.ones(1)).sum().backward()
     if optimizer.step() and manager.num_participants() == 2 and os.environ["REPLICA_GROUP_ID"] == "1":
@@ -333,24 +334,17 @@ manager.shutdown()
 """
 
 
-def test_procguard_run_does_not_restart_a_replica_that_called_request_stop(tmp_path):
-    (tmp_path / "train.py").write_text(DRAINED)
-    command = [sys.executable, "-m", "procguard.agent", "--replicas=2", "--standalone", "train.py"]
-    with open(tmp_path / "log", "w") as log:
-        ran = subprocess.run(command, cwd=tmp_path, stdout=log, stderr=log, timeout=DEADLINE_S, check=False)
-    output = (tmp_path / "log").read_text()
-    assert ran.returncode == 0, output
+def test_procguard_run_does_not_restart_a_replica_that_called_request_stop(job):
+    output = job.launch(DRAINED, "--replicas=2", "--standalone", name="node").finish()
     assert "is not restarted" in output and "No failures" in output and "is back" not in output
 
 
 def test_procguard_run_resumes_from_a_snapshot_after_a_kill_and_saves_a_checkpoint_on_sigterm(runs):
     """The workers are hung when SIGTERM arrives, so their newest snapshot is written as the checkpoint."""
-    with launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang") as launcher:
-        try:
-            until(lambda: len(runs.events("hang")) == 2, runs.logs)
-        finally:
-            launcher.send_signal(signal.SIGTERM)
-        assert launcher.wait(DEADLINE_S) == 143
+    launcher = launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang")
+    runs.until(lambda: len(runs.events("hang")) == 2)
+    launcher.terminate()
+    assert launcher.wait(LONG_DEADLINE_S) == 143
     assert runs.starts() == [0, 3]
     runs.assert_trained(7)
 
@@ -360,10 +354,10 @@ def test_sigusr1_to_a_worker_or_procguard_run_saves_a_checkpoint_and_exits_143_w
     runs, receiver
 ):
     words = ["--faults", "4:1:SIGUSR1"] if receiver == "worker" else ["--steps=100000", "--pause=0.1"]
-    with launch(runs, *words, shutdown_timeout=DEADLINE_S) as launcher:
-        if receiver == "launcher":
-            until(lambda: runs.events("step"), runs.logs)
-            launcher.send_signal(signal.SIGUSR1)
-        assert launcher.wait(DEADLINE_S) == 143, runs.logs()
+    launcher = launch(runs, *words, shutdown_timeout=LONG_DEADLINE_S)
+    if receiver == "launcher":
+        runs.until(lambda: runs.events("step"))
+        launcher.send_signal(signal.SIGUSR1)
+    assert launcher.wait() == 143, runs.logs()
     assert runs.starts() == [0]
     runs.assert_trained(runs.events("step")[-1]["step"])

@@ -238,6 +238,6 @@ elif __name__ == "__main__":
     import torch.distributed.tensor.parallel
 
     import procguard.adapters.torch  # noqa: F401
-    from tests.forkserver import serve
+    from tests.harness.forkserver import serve
 
     serve(main)

@@ -1,7 +1,7 @@
-"""A fork server (see ``tests.forkserver``) that runs training scripts.
+"""A fork server (see ``tests.harness.forkserver``) that runs training scripts.
 
-``python -m tests.script_forkserver MODULE...`` preloads the given modules. A child's ``args`` are its working
-directory, the script, and the script's arguments.
+``python -m tests.harness.script_forkserver MODULE...`` preloads the given modules. A child's ``args`` are
+its working directory, the script, and the script's arguments.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import runpy
 import sys
 from importlib import import_module
 
-from tests.forkserver import serve
+from tests.harness.forkserver import serve
 
 
 def main(args):

@@ -16,52 +16,54 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
 
 Main = Callable[[list[str]], Any]
 """A child's entry point, called with its ``args``."""
 END = b"\0"
-STUCK_S = 120
-"""After this time, a child dumps the stacks of its threads to its log."""
 
 
 class Child:
-    """The log file, PID and exit code of a forked process."""
+    """The PID and exit code of a forked process."""
 
-    def __init__(self, log: Path) -> None:
-        self.log = log
-        self.pid = 0
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
         self.code: int | None = None
+
+    def poll(self) -> int | None:
+        return self.code
 
 
 class ForkServer:
     """A handle to the fork server, a ``python -m module`` process that calls ``serve``."""
 
-    def __init__(self, *module: str, environ: Mapping[str, str]) -> None:
+    def __init__(self, *module: str, **variables: str) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", *module],
             cwd=REPOSITORY,
-            env={**os.environ, **environ},
+            env={**os.environ, **variables},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
-        self._children: list[Child] = []
-        self._started_count = 0
+        self._started: list[Child] = []
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
-    def start(self, child: Child, args: list[str], environ: dict[str, str]) -> None:
-        self._children.append(child)
-        request = {"args": args, "env": environ, "log": str(child.log)}
+    def fork(self, args: list[str], environ: dict[str, str], log: Path) -> Child:
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(request) + "\n")
-        self._process.stdin.flush()
+        print(
+            json.dumps({"args": args, "env": environ, "log": str(log)}), file=self._process.stdin, flush=True
+        )
+        until(lambda: self._started or self._process.poll() is not None, "a fork", LONG_DEADLINE_S)
+        assert self._started, f"the fork server exited with {self._process.returncode}"
+        return self._started.pop()
 
     def _read(self) -> None:
         assert self._process.stdout is not None
@@ -71,9 +73,10 @@ class ForkServer:
             if "code" in event:
                 running.pop(event["pid"]).code = event["code"]
             elif "pid" in event:
-                child = running[event["pid"]] = self._children[self._started_count]
-                child.pid = event["pid"]
-                self._started_count += 1
+                running[event["pid"]] = Child(event["pid"])
+                self._started.append(running[event["pid"]])
+        for child in running.values():  # the server kills them as it exits
+            child.code = -signal.SIGKILL
 
     def close(self) -> None:
         assert self._process.stdin is not None and self._process.stdout is not None
@@ -104,7 +107,7 @@ def start(request: dict[str, Any], main: Main) -> int:
     nothing = os.open(os.devnull, os.O_RDONLY)
     for target, source in ((0, nothing), (1, log), (2, log)):
         os.dup2(source, target)
-    faulthandler.dump_traceback_later(STUCK_S, file=2)
+    faulthandler.dump_traceback_later(LONG_DEADLINE_S / 2, file=2)  # shows where a stuck child is
     sys.exit(main(request["args"]))
 
 

@@ -1,7 +1,4 @@
-"""A training job of real processes: a lighthouse, trainers (``tests.trainer``) and their output.
-
-Every wait has the same deadline, long enough for a loaded machine, and a timeout includes the recent output
-in its message. Trainer events wake the waiting test. Kernel and lighthouse state is polled.
+"""A job of a lighthouse and of trainers (``tests.trainer``) that run code which the test sends them.
 
 Tests inject faults with ``inject_signal`` and ``fail_with``. ``check`` asserts that no other trainer was
 reported as failed.
@@ -12,26 +9,24 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
-import threading
-import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot, SnapshotRequest
-from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
+from tests.harness.job import Job
+from tests.harness.ports import reserve_ports
+from tests.harness.process import REPOSITORY
+from tests.harness.waiting import DEADLINE_S
+from tests.lighthouse.running import Lighthouse
 
 JOB_TAG = "PROCGUARD_TEST_JOB"
 """An environment variable that tags every trainer and its descendants."""
-TICK_S = 0.02
 STEPS_TO_CONFIRM = 2
-TAIL_COUNT = 8
 
 Event = dict[str, Any]
 
@@ -39,38 +34,22 @@ Event = dict[str, Any]
 class Trainer:
     """A trainer process and the events that it printed."""
 
-    def __init__(
-        self, job: Job, replica_id: str, log: Path, environ: dict[str, str], at: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, job: TrainerJob, replica_id: str, environ: dict[str, str]) -> None:
         self.replica_id = replica_id
         self.rank = int(environ.get("RANK", "0"))
-        self.events: list[Event] = []
         self.faulted_incarnations: list[str] = []
         """The incarnations that the test terminated on purpose."""
         self.job_id = environ.get("PROCGUARD_JOB_ID", "default")
         self.is_threaded = environ.get("PROCGUARD_PROACTIVE_RECOVERY") == "0"
         self._job = job
-        self._log = log
-        with log.open("ab") as stderr:
-            self.process = subprocess.Popen(
-                [*at, sys.executable, "-m", "tests.trainer"],
-                cwd=REPOSITORY,
-                env={**os.environ, "OWN_JOB": "1", "REPLICA_ID": replica_id, **environ},
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=stderr,
-                text=True,
-            )
-        self.pid = self.process.pid
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
+        command = *job.command_prefixes.get(replica_id, ()), sys.executable, "-m", "tests.trainer"
+        variables = {"PROCGUARD_LIGHTHOUSE": job.address, "OWN_JOB": "1", "REPLICA_ID": replica_id, **environ}
+        self.process = job.spawn(*command, cwd=REPOSITORY, **variables)
+        self.pid, self.events_of = self.process.pid, self.process.events_of
 
-    def _read(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            with self._job.changed:
-                self.events.append(json.loads(line))
-                self._job.changed.notify_all()
+    @property
+    def events(self) -> list[Event]:
+        return self.process.events
 
     @property
     def is_running(self) -> bool:
@@ -79,11 +58,7 @@ class Trainer:
     @property
     def log(self) -> str:
         """The trainer's stderr so far."""
-        return self._log.read_text(errors="replace")
-
-    def events_of(self, event: str, **fields: Any) -> list[Event]:
-        """Return the events of this kind whose fields match ``fields``."""
-        return [e for e in list(self.events) if e["event"] == event and fields.items() <= e.items()]
+        return self.process.stderr.text
 
     @property
     def last(self) -> Event:
@@ -101,9 +76,7 @@ class Trainer:
 
     def run_code(self, code: str) -> None:
         """Run the Python code ``code`` in the trainer's main thread, in the middle of its next step."""
-        assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps(code) + "\n")
-        self.process.stdin.flush()
+        self.process.stdin.write(json.dumps(code).encode() + b"\n")
 
     def hang(self, code: str = "hang()") -> None:
         """Make the trainer hang mid-step, blocking its peers in their collective. Return once it hangs."""
@@ -126,36 +99,18 @@ class Trainer:
     def exit_code(self) -> int:
         return self.process.wait(DEADLINE_S)
 
-    def close(self) -> None:
-        """Kill the trainer if it is still running."""
-        self.process.kill()
-        self.process.wait(DEADLINE_S)
 
-    def release(self) -> None:
-        """Close the pipes. Call this after all processes that hold their other ends have exited."""
-        self._reader.join(DEADLINE_S)
-        assert self.process.stdin is not None and self.process.stdout is not None
-        with suppress(BrokenPipeError):  # the trainer exited before it read all input
-            self.process.stdin.close()
-        self.process.stdout.close()
-
-    def tail(self) -> str:
-        lines = [*map(json.dumps, self.events[-TAIL_COUNT:]), *self.log.splitlines()[-TAIL_COUNT:]]
-        return "\n  ".join([f"{self.replica_id} (pid {self.pid}, exit code {self.process.poll()})", *lines])
-
-
-class Job:
+class TrainerJob(Job):
     """A lighthouse on its own port, and all trainers that were started on it.
 
     Use it as a context manager. Exiting fails the test if any of the job's processes remains.
     """
 
     def __init__(self, directory: Path, *flags: str) -> None:
-        self.directory = directory
-        self.changed = threading.Condition()
         self.trainers: list[Trainer] = []
-        self.port = free_ports()
+        self.port = reserve_ports()
         self.address = f"127.0.0.1:{self.port}"
+        super().__init__(directory, **{JOB_TAG: directory})
         self.command_prefixes: dict[str, Sequence[str]] = {}
         """A command prefix by replica ID, for replicas that run elsewhere, such as in a network namespace."""
         self._flags = flags
@@ -174,15 +129,11 @@ class Job:
 
     def kill_lighthouse(self) -> None:
         self.has_lighthouse = False
-        self.lighthouse.kill(signal.SIGKILL)
-        self.lighthouse.__exit__()
+        self.lighthouse.close()
 
     def start(self, replica_id: str, **environ: str) -> Trainer:
-        log = self.directory / f"trainer-{len(self.trainers)}.log"
-        marked = {"PROCGUARD_LIGHTHOUSE": self.address, JOB_TAG: str(self.directory), **environ}
-        trainer = Trainer(self, replica_id, log, marked, self.command_prefixes.get(replica_id, ()))
-        self.trainers.append(trainer)
-        return trainer
+        self.trainers.append(Trainer(self, replica_id, environ))
+        return self.trainers[-1]
 
     def ensure_training(self, *replica_ids: str, **environ: str) -> list[Trainer]:
         """Start any missing replicas, and wait until all train together and are monitored."""
@@ -206,14 +157,6 @@ class Job:
                 trainer.exit_code()
 
     # --- Waiting ---
-
-    def until(self, condition: Callable[[], object], what: str) -> None:
-        """Wait until ``condition()`` is true."""
-        deadline = time.monotonic() + DEADLINE_S
-        with self.changed:
-            while not condition():
-                assert time.monotonic() < deadline, f"timed out waiting until {what}\n{self.tail()}"
-                self.changed.wait(TICK_S)
 
     def await_training(self, *trainers: Trainer) -> None:
         """Wait until these trainers commit several new steps together, in a quorum of only them."""
@@ -288,7 +231,7 @@ class Job:
         def listeners() -> set[int]:
             return {pid for trainer in running for pid in trainer.last["listeners"]}
 
-        self.until(lambda: self.processes() == wanted | listeners(), "no stray process is left")
+        self.until(lambda: self.tagged_pids() == wanted | listeners(), "no stray process is left")
         self.until(lambda: not any(map(zombies_of, wanted)), "no trainer has a zombie")
 
     def _check_notices(self) -> None:
@@ -314,7 +257,7 @@ class Job:
         unequal = {step: digests for step, digests in weights.items() if len(digests) > 1}
         assert not unequal, f"weights differ after {unequal}"
 
-    def processes(self) -> set[int]:
+    def tagged_pids(self) -> set[int]:
         """Return the PIDs of the running trainers and their descendants."""
         return {process.pid for process in psutil.process_iter() if self._belongs_to_job(process)}
 
@@ -324,40 +267,27 @@ class Job:
         except psutil.Error:  # exited, a zombie, or owned by another user
             return False
 
-    def tail(self) -> str:
+    def logs(self) -> str:
         """Return the recent output and the member states, for an assertion message."""
-        log_lines = [line for line in iter(lambda: _next(self.lighthouse), None) if line]
         known = [
             f"{m.replica_id}: {m.state.name} {m.incarnation} step {m.step} in "
             f"{'/'.join([rank.phase.name for rank in m.ranks])}{', waiting for a quorum' * m.waiting}"
             for m in (self.members("").values() if self.has_lighthouse else ())
         ]
-        return "\n".join(["lighthouse", *log_lines, *known, *(trainer.tail() for trainer in self.trainers)])
+        return "\n".join([self.lighthouse.tail(), *known, super().logs()])
 
     # --- Teardown ---
 
     def close(self) -> None:
         """Stop all processes. The lighthouse stops last, because listeners wait to send it exit reports."""
-        for trainer in self.trainers:
-            trainer.close()
         try:
-            self.until(lambda: not self.processes(), "all listeners have exited")
+            self.kill()
+            self.until(lambda: not self.tagged_pids(), "all listeners have exited")
         finally:
-            for pid in self.processes():
+            for pid in self.tagged_pids():
                 os.kill(pid, signal.SIGKILL)
-            for trainer in self.trainers:
-                trainer.release()
-            self.lighthouse.__exit__()
-
-    def __enter__(self) -> Job:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-
-def _next(lighthouse: Lighthouse) -> str | None:
-    return None if lighthouse.errors.empty() else lighthouse.errors.get()
+            super().close()
+            self.lighthouse.close()
 
 
 def zombies_of(pid: int) -> list[int]:
