@@ -125,7 +125,8 @@ nemesis: $(INTEGRATIONS_READY)
 	$(BIN)/python -m nemesis --bucket
 
 # The environments, and then a 20-minute sample of chaos and nemesis. SEED=n repeats one.
-release-check: $(INTEGRATIONS_READY) test-environments
+release-check: $(INTEGRATIONS_READY)
+	CI=true $(MAKE) test-environments
 	$(BIN)/python -m tests.release_check $(SEED:%=--seed=%) $(MINUTES:%=--minutes=%) $(PARALLEL)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.

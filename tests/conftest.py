@@ -107,6 +107,7 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Disable Hypothesis deadlines, because any example may be slow on a loaded machine. With print_blob, a
-# failing test prints a decorator that reproduces the failure.
-settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True)
+# failing test prints a decorator that reproduces the failure. Where $CI is set, Hypothesis would otherwise
+# derandomize, and reject the run's seed.
+settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True, derandomize=False)
 settings.load_profile("procguard")

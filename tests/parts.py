@@ -43,6 +43,12 @@ MODULE_OUTSIDE_CORE = re.compile(
 )
 
 
+def nonnegative(text):
+    if not text.isdecimal():
+        raise ValueError(text)
+    return int(text)
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--part",
@@ -51,7 +57,7 @@ def pytest_addoption(parser):
     )
     parser.addoption(
         "--chaos-sample",
-        type=int,
+        type=nonnegative,
         default=0,
         metavar="N",
         help="Also run one case each of N chaos tests, except for those that are marked `long`.",
