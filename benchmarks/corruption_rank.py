@@ -102,6 +102,7 @@ def train_replica(run: Run, replica: int) -> None:
         seed_micro_batches=True,
         min_replica_size=REPLICAS,
         checkpoint_dir=run.directory / "checkpoints",
+        check_outliers=True,
         lighthouse_addr=run.lighthouse,
         job_id=run.directory.name,
         replica_id=str(replica),

@@ -115,6 +115,9 @@ def export(
     if skipped := sorted(model.skipped):
         names = printable(join_names(skipped))
         click.echo(f"Warning: omitted {names}: not tensors. Load the file with strict=False.", err=True)
+    if output.suffix != ".safetensors":
+        hint = "Load it with safetensors.torch.load_file(), not torch.load()"
+        click.echo(f"Warning: {printable(output.name)} is a safetensors file. {hint}.", err=True)
     if as_json:
         _print_json(step=step, file=str(output), tensors=len(model.tensors), bytes=size, skipped=skipped)
     else:
@@ -167,7 +170,7 @@ def _row(summary: Summary) -> tuple[str, ...]:
     if summary.time is None or summary.bytes is None:
         return str(summary.step), "-", "-", f"unreadable: {summary.error}"
     when = f"{datetime.fromtimestamp(summary.time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
-    status = "job finished" if summary.finished else "job not finished"
+    status = {True: "job finished", False: "job not finished", None: "unknown"}[summary.finished]
     status += "; the model has NaN or infinite values" * summary.non_finite
     return str(summary.step), when, format_bytes(summary.bytes), status
 

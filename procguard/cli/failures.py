@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -18,9 +19,15 @@ from procguard.cli.failure_sources import REPORTS_MAX, FailureData, FailureSourc
 from procguard.cli.find_guard import guard_flags, not_empty
 from procguard.cli.guard_verbs import width_of_terminal
 from procguard.cli.report import report_page
-from procguard.cli.status_and_kill import guard_option, keys_option, lighthouse_option, timeout_option
+from procguard.cli.status_and_kill import (
+    DIRECTORY_KEY,
+    guard_option,
+    keys_option,
+    lighthouse_option,
+    timeout_option,
+)
 from procguard.cli.stored_report import stored_report
-from procguard.errors import UsageError
+from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.system.text import printable
 
 REPORTS_SHOWN_MAX = 5
@@ -159,13 +166,22 @@ def report(
 ) -> None:
     """Print a report of failures, their causes, and their cost.
 
-    DIR is a job's checkpoint directory or bucket URL. Its report covers all launches.
+    DIR is a job's checkpoint directory or bucket URL. Its report covers all launches. --checkpoint-dir prints
+    that report too, unless the job is running.
 
     Without DIR, the report is in Markdown. With a guard, it includes the last output of the most recently
     failed workers. Example: procguard report > report.md
     """
     if json_wanted and html_wanted:
         raise UsageError("--json and --html cannot be combined; choose one")
+    if (flagged := click.get_current_context().meta.get(DIRECTORY_KEY)) and directory is None:
+        with suppress(LighthouseUnreachable):  # the job was killed
+            if options["lighthouse"] and not (json_wanted or html_wanted):
+                _print_live_report(options)
+                return
+        directory, options = flagged, {}
+    elif flagged:
+        raise UsageError(f"DIR ({directory!r}) cannot be combined with --checkpoint-dir; remove one of them")
     if directory is not None:
         if given := [name for name, value in options.items() if value and name != "timeout"]:
             raise UsageError(f"DIR ({directory!r}) cannot be combined with --{given[0]}; remove one of them")
@@ -173,6 +189,10 @@ def report(
         return
     if json_wanted or html_wanted:
         raise UsageError("--json and --html need DIR, the job's checkpoint directory: procguard report DIR")
+    _print_live_report(options)
+
+
+def _print_live_report(options: dict[str, Any]) -> None:
     sources = find_sources(options)
     failure_data = query_sources(sources)
     reports = (

@@ -88,7 +88,12 @@ def _address_or_lease(context: click.Context, option: click.Parameter, value: st
     from procguard.admin.lease import find_lighthouse
     from procguard.snapshots.storage.locations import locate
 
-    return str(find_lighthouse(locate(directory)))
+    try:
+        return str(find_lighthouse(locate(directory)))
+    except LighthouseUnreachable:
+        if context.command.name != "report":  # which reads the stored report instead
+            raise
+        return None
 
 
 def lighthouse_option(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -23,8 +23,18 @@ from msgspec.structs import replace
 
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots import dcp_files, retention
-from procguard.snapshots.format import FORMAT, Chunk, Damaged, Job, Part, format_of, missing_tensor
+from procguard.snapshots.format import (
+    FORMAT,
+    INDEX_BYTES_MAX,
+    Chunk,
+    Damaged,
+    Job,
+    Part,
+    format_of,
+    missing_tensor,
+)
 from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout, RenameLayout
+from procguard.snapshots.outlier_runs import latest_run
 from procguard.snapshots.shared_files import SharedFiles
 from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.interface import ReadInto
@@ -159,8 +169,10 @@ class CheckpointDirectory:
         place, parts = self.place_of(step), []
         manifest = self._manifest(place)
         for rank, crc32 in sorted(manifest.parts.items()):
-            # An index holds the user's values and has no size limit, so verify it before loading it.
             with self.open(place, _index_file(rank)) as read, _as_damage():
+                if read(memoryview(bytearray(1)), INDEX_BYTES_MAX):
+                    raise Damaged(f"{_index_file(rank)} is larger than {INDEX_BYTES_MAX >> 30} GiB")
+                # An index holds the user's values and can be large, so verify it before loading it.
                 _verify(_index_file(rank), _pieces(read), crc32)
                 parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=resolved(Part)))
         return parts, manifest.time
@@ -175,6 +187,10 @@ class CheckpointDirectory:
     def published_at(self, step: int) -> float:
         """Return the Unix time of a checkpoint, without reading its parts. Raises like ``read``."""
         return self._manifest(self.place_of(step)).time
+
+    def can_record_end(self, step: int) -> bool:
+        """Return whether the checkpoint's release marks finished jobs. The same release added ``files``."""
+        return bool(self._manifest(self.place_of(step)).files)
 
     def _manifest(self, place: str) -> _Manifest:
         with _as_damage():
@@ -232,9 +248,13 @@ class CheckpointDirectory:
                     chunks.append(
                         replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
                     )
+        index = replace(part, chunks=tuple(chunks), job=None, non_finite=tuple(sorted(non_finite)))
+        if len(content := msgspec.json.encode(index)) > INDEX_BYTES_MAX:
+            raise CheckpointError(
+                f"the state has over {INDEX_BYTES_MAX >> 30} GiB of plain values; keep large data in tensors"
+            )
         with new_file(_index_file(part.rank)) as file:
-            index = replace(part, chunks=tuple(chunks), job=None, non_finite=tuple(sorted(non_finite)))
-            file.write(msgspec.json.encode(index))
+            file.write(content)
 
     def _stage_shared(self, part: Part, read: ReadChunk) -> dict[tuple[int, int], Chunk]:
         """Put frozen parameters into files of their own, unless the storage has no hard links."""
@@ -381,7 +401,8 @@ class CheckpointDirectory:
             # The writer of the later step may have deleted these files just before they were committed.
             self._layout.delete(published)
         else:
-            for step in retention.expired(steps[len(later) :], keep, cache(self.merits)):
+            first_outlier, _ = latest_run(self.storage) or (-1, -1)
+            for step in retention.expired(steps[len(later) :], keep, cache(self.merits), first_outlier):
                 self._layout.delete(step)
         self.remove_staged(published + 1)
 

@@ -18,6 +18,8 @@ from procguard.errors import CheckpointError
 
 FORMAT = 2
 """The newest format. A checkpoint gets the oldest one that can describe it; see ``format_of``."""
+INDEX_BYTES_MAX = 2 << 30
+"""The size limit of one rank's encoded ``Part``."""
 MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
 

@@ -30,8 +30,8 @@ class Summary(NamedTuple):
     """The Unix time of publication."""
     bytes: int | None
     """Includes files that other checkpoints share."""
-    finished: bool
-    """Whether the job ended normally with this checkpoint."""
+    finished: bool | None
+    """Whether the job ended normally with this checkpoint. None if its release did not record that."""
     error: str | None
     non_finite: bool = False
     """Whether a parameter or buffer of the model holds NaN or an infinity."""
@@ -67,7 +67,8 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
     try:
         place = directory.place_of(step)
         time, size = directory.published_at(step), sum(each.size for each in directory.storage.entries(place))
-        finished, non_finite = has_finished(directory, step), bool(directory.merits(step).non_finite)
+        finished = has_finished(directory, step) or (False if directory.can_record_end(step) else None)
+        non_finite = bool(directory.merits(step).non_finite)
         return Summary(step, str(directory.path / place), time, size, finished, None, non_finite)
     except (ProcGuardError, OSError) as error:
         return Summary(step, str(directory.dir_of(step)), None, None, False, str(error))

@@ -73,6 +73,9 @@ class SnapshotKeeper:
         self._lock = threading.Lock()
         self._slots: dict[Location, list[Slot]] = {}
         self._mirrors: dict[Location, MirrorService] = {}
+        self._current: set[Location] = set()
+        """The directories that the trainers have used since their last restart."""
+        self._left: set[Location] = set()
         self._saving: threading.Event | None = None
         """Cancels the write that ``save`` has started."""
         self._lost: set[int] = set()
@@ -116,6 +119,7 @@ class SnapshotKeeper:
         if is_final:
             self._begin_writing()
             return
+        self._current = set()
         for connection in tuple(self._connections):
             with suppress(OSError):
                 send(connection, {"restart": True})
@@ -171,6 +175,8 @@ class SnapshotKeeper:
             with self._lock:
                 self._report_directory(request["directory"])
                 path = locate(request["directory"])
+                if path not in self._mirrors:
+                    self._leave_directories(path)
                 mirrors = self._mirrors.setdefault(path, MirrorService(self.save))
             if request.get("mirrors"):
                 mirrors.serve_trainer(connection)
@@ -179,6 +185,7 @@ class SnapshotKeeper:
                 mirrors.end_session()
                 self._cancel_save()
             with self._lock:
+                self._current.add(path)
                 slots = self._slots.setdefault(path, [])
                 slots += [Slot() for _ in range(request["ranks"] * SLOTS_PER_RANK - len(slots))]
             self._connections.add(connection)
@@ -191,6 +198,32 @@ class SnapshotKeeper:
                 elif "save" in message:
                     self.save() if message["save"] else self._cancel_save()
         self._connections.discard(connection)
+
+    def _leave_directories(self, new: Location) -> None:
+        """Report and save the state of earlier attempts, if a restarted script has chosen a new directory."""
+        for path in self._slots.keys() - self._current - self._left:
+            if snapshots := snapshots_in(self._slots[path]):
+                self._left.add(path)
+                _log.warning(
+                    "The restarted script uses the new checkpoint directory %s, so it does not resume from "
+                    "step %d, which is saved in %s. Choose a name that is the same after a restart",
+                    new,
+                    snapshots[0].step,
+                    path,
+                )
+                threading.Thread(
+                    target=self._free, args=(path,), name="procguard-writer", daemon=True
+                ).start()
+
+    def _free(self, path: Location) -> None:
+        directory = CheckpointDirectory(path)
+        self._write(directory, Handover(directory), self._record_progress)
+        with suppress(OSError):
+            is_saved = not self._unsaved(directory)
+            with self._lock:
+                if is_saved and path not in self._current and not self._closing.is_set():
+                    for slot in self._slots[path]:
+                        slot.release()
 
     def _report_directory(self, directory: str) -> None:
         if isinstance(report := self._report, Path):

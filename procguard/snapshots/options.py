@@ -68,7 +68,7 @@ class CheckpointOptions:
             raise UsageError(f"checkpoint_dir {error}") from None
         if isinstance(location, BucketUrl):
             return cls(location, **given)
-        path = location.expanduser().resolve()
+        path = location.resolve()
         if os.path.exists(path / MANIFEST) and os.path.exists(path / ".metadata"):
             raise UsageError(f"checkpoint_dir {name!r} is a single checkpoint; pass {str(path.parent)!r}")
         return cls(path, **given)

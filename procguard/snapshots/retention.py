@@ -29,17 +29,21 @@ class Merits(NamedTuple):
     """How many of the model's tensors hold NaN or an infinity. Infinite for a damaged checkpoint."""
 
 
-def expired(steps: Sequence[int], keep: int, merits: Callable[[int], Merits]) -> list[int]:
+def expired(
+    steps: Sequence[int], keep: int, merits: Callable[[int], Merits], trusted_until: int = -1
+) -> list[int]:
     """Return the steps to delete. ``steps`` are in descending order.
 
     The last checkpoint with finite weights stays. Tensors are counted, because a mask may always be infinite.
+    So does the last one up to the step ``trusted_until``.
     """
     if len(steps) <= keep:
         return []
     healthiest = steps[0]
     if merits(healthiest).non_finite:
         healthiest = min(steps, key=lambda step: merits(step).non_finite)
-    return [step for step in steps[keep:] if step != healthiest and not merits(step).is_milestone]
+    kept = healthiest, next((step for step in steps if step <= trusted_until), None)
+    return [step for step in steps[keep:] if step not in kept and not merits(step).is_milestone]
 
 
 def is_milestone(step: int, every: int, steps: Iterable[int], merits: Callable[[int], Merits]) -> bool:

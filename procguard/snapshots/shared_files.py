@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from procguard.snapshots.dcp_files import data_file, write_tensor
-from procguard.snapshots.format import Chunk, Part
+from procguard.snapshots.format import INDEX_BYTES_MAX, Chunk, Part
 from procguard.system.decoding import resolved
 from procguard.system.files import opened
 
@@ -135,9 +135,8 @@ def _files_in(index: Path) -> dict[int, list[Chunk]]:
     """Return the chunks of each shared file. The index needs no checksum, since the data is compared."""
     files: dict[int, list[Chunk]] = {}
     with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError):
-        chunks = (
-            msgspec.json.decode(index.read_bytes(), type=resolved(Part)).chunks if index.is_file() else ()
-        )
+        is_usable = index.is_file() and index.stat().st_size <= INDEX_BYTES_MAX
+        chunks = msgspec.json.decode(index.read_bytes(), type=resolved(Part)).chunks if is_usable else ()
         for chunk in _distinct(each for each in chunks if each.file).values():
             files.setdefault(chunk.file, []).append(chunk)
     return files

@@ -6,17 +6,19 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from procguard.agent.diagnosis.motion import positions
 from procguard.agent.replicas.budget import RestartBudget
+from procguard.agent.watch.standstill import Activity
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.worker_monitor import IDLE_REPORT, IdleTimeExchange
 from procguard.wire.progress_messages import Report
 from tests.harness.process import REPOSITORY
+from tests.harness.waiting import until
 
 
 class Node:
@@ -65,6 +67,22 @@ def test_workers_that_move_or_cannot_be_observed_are_restarted_only_once_they_st
     assert node.idle(position=lambda: node.now // 30 % 2) is None
     assert node.idle(position=lambda: None) is None
     assert node.idle(each_second=lambda: node.watch.on_report(Report(1, collectives=True))) is None
+    assert node.idle() == 100
+
+
+@pytest.mark.parametrize("activity", Activity)
+def test_an_active_worker_causes_a_warning_and_is_restarted_only_once_it_stands_still(activity):
+    node = Node()
+    assert node.idle(position=lambda: {1: activity, 2: "line 1"}) is None
+    assert [alert.activity for _, alert in node.warnings] == [activity]
+    assert node.idle() == 101
+
+
+def test_a_replica_that_is_left_behind_is_not_restarted_while_it_waits_for_its_child():
+    node = Node()
+    node.report(step=6, restart_timeout_s=100.0)
+    node.watch.on_report(Report(2, is_left_behind=True))
+    assert node.idle(position=lambda: {1: Activity.CHILD_PROCESS}) is None
     assert node.idle() == 100
 
 
@@ -170,30 +188,53 @@ def test_a_node_restarts_only_if_the_other_nodes_are_known_to_stand_still(other_
     ("code", "moves"),
     [
         ("time.sleep(1000)", False),
-        ("subprocess.Popen(['cat']).wait(1000)", False),
+        ("subprocess.Popen(['cat']); threading.Event().wait()", False),
         ("for batch in range(10**6): time.sleep(0.01)", True),
         ("list(DataLoader(range(10**6), collate_fn=lambda _: threading.Event().wait(0.02)))", True),
     ],
 )
 def test_samples_distinguish_a_loop_on_one_line_from_a_blocked_or_polling_call(code, moves, tmp_path):
+    with sampled(code, tmp_path) as sample:
+        samples, deadline = [], time.monotonic() + 60
+        while len(samples) < 8 or not (len(set(samples)) > 8 if moves else len(set(samples[-8:])) == 1):
+            assert time.monotonic() < deadline, samples[-8:]
+            if (position := sample()) and not isinstance(position, Activity):
+                samples.append(repr(position))
+            time.sleep(0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "activity"),
+    [
+        ("subprocess.Popen(['cat']).wait(1000)", Activity.CHILD_PROCESS),
+        ("subprocess.check_output(['cat'])", Activity.CHILD_PROCESS),
+        ("import os; os.system('cat')", Activity.CHILD_PROCESS),
+        ("subprocess.Popen(['cat'], stdout=subprocess.PIPE).stdout.read()", Activity.CHILD_PROCESS),
+        ("import hashlib; hashlib.pbkdf2_hmac('sha256', b'', b'', 2**31 - 1)", Activity.COMPUTATION),
+    ],
+)
+def test_samples_show_a_wait_for_a_child_and_one_long_computation(code, activity, tmp_path):
+    with sampled(code, tmp_path) as sample:
+        until(lambda: sample() is activity)
+
+
+@contextmanager
+def sampled(code, directory):
+    """Run the code as a worker, and yield a function that returns its position."""
     loader = "from torch.utils.data import DataLoader" if "DataLoader" in code else ""
-    (tmp_path / "train.py").write_text(
+    (directory / "train.py").write_text(
         f"import subprocess, threading, time\n{loader}\nprint(flush=True)\n{code}"
     )
     with ExitStack() as stack:
         hook = WorkerHook(stack, diagnose=True, log_imports=False, hosts_store=False, interval_s=1.0)
         assert positions(hook, [0]) is None
-        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": tmp_path}
+        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": directory}
         variables = os.environ | hook.environment(0, os.environ, "")
         worker = stack.enter_context(subprocess.Popen([sys.executable, "train.py"], env=variables, **options))
         stack.callback(worker.kill)
         worker.stdout.readline()
-        samples, deadline = [], time.monotonic() + 60
-        while len(samples) < 8 or not (len(set(samples)) > 8 if moves else len(set(samples[-8:])) == 1):
-            assert time.monotonic() < deadline, samples[-8:]
-            if position := positions(hook, [0])[worker.pid]:
-                samples.append(repr(position))
-            time.sleep(0.05)
+        yield lambda: positions(hook, [0])[worker.pid]
 
 
 LAUNCHER = """

@@ -8,12 +8,15 @@ import shutil
 import subprocess
 import sys
 import time
+import zlib
+from pathlib import Path
 
 import numpy as np
 import pytest
 from click.testing import CliRunner
 
 from procguard.cli import checkpoints
+from procguard.errors import UsageError
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import mark_finished
@@ -74,6 +77,33 @@ def test_all_three_commands_work_on_a_job(place, tmp_path):  # noqa: F811
     for step, options in ((10, []), (5, ["--step=5", "--force"])):
         assert json.loads(run("export", place, tmp_path / "out", "--json", *options).stdout)["step"] == step
         assert load(tmp_path / "out") == {"w": (WEIGHT + step).tolist()}
+
+
+def test_a_tilde_is_expanded_and_an_export_names_its_format(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    save(tmp_path / "run", 1)
+    assert "model.pt is a safetensors file" in run("export", "~/run", tmp_path / "model.pt").stderr
+    assert not run("export", "~/run", tmp_path / "model.safetensors").stderr
+
+
+@pytest.mark.parametrize("text", ["s3a://b/x", "hdfs://b/x", "gs://b/x"])
+def test_a_url_that_has_become_a_path_is_not_taken_for_a_local_directory(text):
+    with pytest.raises(UsageError, match="lost a slash"):
+        locate(Path(text))
+
+
+def test_the_end_of_a_job_is_unknown_if_its_release_did_not_record_it(tmp_path):
+    path = save(tmp_path, 1).dir_of(1) / "manifest.json"
+    content = json.loads(path.read_bytes())["checkpoint"]
+    inner = json.dumps({key: content[key] for key in ("format", "step", "time", "parts")})
+    path.write_text(f'{{"crc32":{zlib.crc32(inner.encode())},"checkpoint":{inner}}}')
+    assert run("list", tmp_path).stdout.endswith("unknown\n")
+    assert json.loads(run("list", tmp_path, "--json").stdout)["finished"] is None
+
+
+def test_a_huge_index_is_rejected_by_its_size(tmp_path):
+    os.truncate(save(tmp_path, 1).dir_of(1) / "procguard-0.json", 20 << 30)
+    assert "larger than 2 GiB" in run("verify", tmp_path, code=1).stdout
 
 
 def test_weights_that_become_nan_are_reported_once_and_listed(tmp_path, monkeypatch, caplog):

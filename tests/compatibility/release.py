@@ -1,6 +1,6 @@
 """Runs the code of earlier releases, which is archived in ``releases/`` so that tests need no Git history.
 
-To record a new release: ``python -m tests.compatibility.release COMMIT``, with all extras installed.
+To record a new release: ``python -m tests.compatibility.release COMMIT``, with all extras and MinIO.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ RECORDS = HERE / "releases"
 RELEASES = sorted(path.name for path in RECORDS.iterdir())
 LEGACY = "b3093b4"
 """The only release whose wire protocol is incompatible with the current code."""
-OLDER, PREVIOUS, LATEST = "25e89d7", "cbe6172f", "ddb7537c"
+OLDER, PREVIOUS, SECOND_LATEST, LATEST = "25e89d7", "cbe6172f", "ddb7537c", "f66c57f3"
+RECORDERS = {"surface.py": "api.json", "write_stored_files.py": "stored", "write_jobs.py": "jobs.tar.xz"}
 
 
 def unpack(release: str, directory: Path) -> Path:
@@ -34,7 +35,7 @@ def record(commit: str) -> None:
     (target / "source.tar.xz").write_bytes(lzma.compress(archive))
     with tempfile.TemporaryDirectory() as directory:
         environment = os.environ | {"PYTHONPATH": str(unpack(commit, Path(directory)))}
-        for script, output in ("surface.py", "api.json"), ("write_stored_files.py", "stored"):
+        for script, output in RECORDERS.items():
             subprocess.run([sys.executable, HERE / script, target / output], env=environment, check=True)
 
 

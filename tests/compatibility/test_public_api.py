@@ -17,7 +17,7 @@ import pytest
 
 from procguard.aliases import ALIASES
 from tests.compatibility import surface
-from tests.compatibility.release import RECORDS, RELEASES, REPOSITORY
+from tests.compatibility.release import LATEST, RECORDS, RELEASES, REPOSITORY, SECOND_LATEST
 
 SNAPSHOTS = {release: json.loads((RECORDS / release / "api.json").read_text()) for release in RELEASES}
 FRAMEWORKS = {
@@ -142,16 +142,17 @@ def test_importing_a_nonexistent_module_raises_module_not_found_error():
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_every_module_path_of_the_last_release_can_be_imported():
+@pytest.mark.parametrize("release", [SECOND_LATEST, LATEST])
+def test_every_module_path_of_the_last_releases_can_be_imported(release):
     pytest.importorskip("torch")
-    with tarfile.open(RECORDS / "ddb7537c" / "source.tar.xz") as archive:
+    with tarfile.open(RECORDS / release / "source.tar.xz") as archive:
         paths = [
             re.fullmatch(r"(?:\./)?(procguard/.*?)(/__init__)?\.py", each) for each in archive.getnames()
         ]
     names = [each[1].replace("/", ".") for each in paths if each]
     moved = [each for each in names if not list(REPOSITORY.glob(each.replace(".", "/") + ".py"))]
     needs_more = ("accelerate", "lightning", "transformers", "torchft")
-    assert "procguard.adapters.torch.ddp" in moved
+    assert release != "ddb7537c" or "procguard.adapters.torch.ddp" in moved
     for name in moved:
         if not name.endswith(needs_more):
             import_module(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compatibility.release import LEGACY, OLDER, PREVIOUS, RELEASES
+from tests.compatibility.release import LATEST, LEGACY, OLDER, PREVIOUS, RELEASES
 
 pytestmark = pytest.mark.slow
 
@@ -22,8 +22,14 @@ EXAMPLES = [
     ("train_with_lightning.py --steps=5", "lightning", "max_steps=5"),
     ("train_with_transformers.py --epochs=1", "transformers", "train_loss"),
 ]
-SLOW = [(LEGACY, *DDP), *((release, *example) for release in (OLDER, PREVIOUS) for example in EXAMPLES)]
-SLOW.append((PREVIOUS, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss"))
+SLOW = [
+    (LEGACY, *DDP),
+    *((release, *example) for release in (OLDER, PREVIOUS, LATEST) for example in EXAMPLES),
+]
+SLOW += [
+    (each, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss")
+    for each in (PREVIOUS, LATEST)
+]
 
 
 @pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.

@@ -100,6 +100,16 @@ def test_the_survivors_of_a_lost_node_write_a_complete_checkpoint_without_their_
     assert saved_shards(tmp_path, 7) == [node.data[7] for node in nodes]
 
 
+def test_a_restart_with_a_new_directory_is_reported_and_the_old_state_is_saved(start, tmp_path, caplog):
+    (node,) = start(1)
+    node.snapshot(7)
+    node.keeper.before_workers_stop(is_final=False)
+    with closing(keeper.KeeperLink(node.keeper.environment[keeper.SOCKET_ENV_VAR])) as restarted:
+        restarted.announce_directory(tmp_path / "new")
+        until(lambda: CheckpointDirectory(tmp_path).steps() == [7] and not snapshots_in(node.slots))
+    assert f"does not resume from step 7, which is saved in {tmp_path}." in caplog.text
+
+
 def test_a_mirror_omits_spare_chunks_and_never_replaces_the_snapshot_to_keep(start):
     source, target = start(2)
     for step, keep, held in [(1, 0, [1]), (2, 1, [2, 1]), (3, 1, [3, 1]), (4, 3, [4, 3])]:

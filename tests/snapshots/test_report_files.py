@@ -70,6 +70,28 @@ def test_a_torn_write_falls_back_to_the_other_copy_and_an_unreadable_launch_is_r
     assert "omitted as damaged or from a newer release: 1" in printed(tmp_path)
 
 
+@pytest.mark.parametrize(
+    "words", [["~/run"], ["--checkpoint-dir=~/run"], ["--checkpoint-dir", "run/", "--json"]]
+)
+def test_a_finished_job_has_a_report_in_each_spelling(words, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    launch(tmp_path / "run")
+    assert "exited with code 1" in printed(*words)
+
+
+@pytest.mark.parametrize("field", ["cause", "hosts", "incidents"])
+def test_a_record_far_beyond_the_writers_limits_is_rejected(field, tmp_path):
+    launch(tmp_path)
+    for path in (tmp_path / store.REPORT_DIRECTORY).iterdir():
+        record = json.loads(path.read_bytes())
+        owner = record if field == "incidents" else record["incidents"][0]
+        owner[field] *= 30_000
+        path.write_text(json.dumps(record))
+    with pytest.raises(UsageError, match="damaged or from a newer release"):
+        printed(tmp_path)
+
+
 def test_a_launch_that_never_trains_does_not_write_to_a_directory_that_is_in_use(tmp_path):
     with closing(Recorder(lambda: str(tmp_path), lambda: True)) as running:
         running.started(0, ["a"])

@@ -153,7 +153,7 @@ class TrainLoader:
             loop.guesses.check_wrappers(self._iterator(), uses_steps=False, has_enumerate=False)
             self._warn_if_rates_changed()
         if not (loop.position.uses_steps or self._uses_epochs_iterator or self._has_loaded_state):
-            self._warn_if_ambiguous()
+            self._follow_own_loop()
         epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
@@ -184,17 +184,21 @@ class TrainLoader:
         if before is not None and before[0] == (now := self._read_rates())[0] and before != now:
             loop_of(self._accelerator.manager).guesses.on_rate_changed()
 
-    def _warn_if_ambiguous(self) -> None:
+    def _follow_own_loop(self) -> None:
         manager = self._accelerator.manager
         guesses, is_first, self._has_looped = loop_of(manager).guesses, not self._has_looped, True
 
         def has_counter() -> bool:
             return self.epoch > 0 and may_be_epoch_counter(self._registered_state(), self.epoch)
 
-        if is_first and (step := manager.current_step()):
+        skipped = loop_of(manager).driver.epochs_skipped(self.epoch) if is_first else None
+        if skipped and not self._is_told_epoch:
+            self._next_epoch = skipped
+        elif is_first and (step := manager.current_step()):
             guesses.on_resume(step)
         elif is_first:
-            guesses.counting(has_counter, is_told=self._is_told_epoch, fixed=Counting.FROM_ZERO)
+            is_told = self._is_told_epoch
+            guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0, fixed=Counting.FROM_ZERO)
         elif not self._is_told_epoch:
             guesses.review(has_counter, Counting.FROM_ZERO)
 

@@ -303,6 +303,14 @@ class TrainingLoops:
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
 
+    def run_gradient_hooks(self, optimizer: Any) -> None:
+        """Call ``on_before_optimizer_step`` and clip the gradients, as Lightning does after the closure."""
+        self._trainer.precision_plugin._after_closure(self._trainer.lightning_module, optimizer)
+
+    def skip_gradient_hooks_once(self) -> None:
+        attributes = vars(self._trainer.precision_plugin)
+        attributes["_after_closure"] = lambda *args: attributes.pop("_after_closure")
+
     def load(self, state: dict[str, Any]) -> None:
         """Load the state from a ProcGuard checkpoint or from a peer, without calling epoch start hooks."""
         if "state_dict" not in state:

@@ -160,7 +160,6 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._heal,
             self._healing_state,
             ["callbacks", METRICS_KEY, MODES_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
-            [trainer.lightning_module, *trainer.callbacks],
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._set_replica_index)
@@ -370,16 +369,22 @@ class ProcGuardStrategy(ReplicaStrategy):
         loss, self._retry_batch = closure(), None
         while self._has_global_batch and loss is not None and not self._has_all_batches:
             loss = self._loops.accumulate_extra_batch(self._loops.fetch(), optimizer)
-        if loss is None:
+        if loss is None and (self.manager.has_peers or self._has_global_batch):
             raise UsageError(
                 "training_step returned None, but the other replicas need its gradients; return a loss for "
                 "every batch"
             )
+        if loss is None:
+            self.model.reduce_gradients()
+        if is_repairing := loop_of(self.manager).models.await_repair():
+            self._loops.run_gradient_hooks(optimizer)
         self._reject_replica_local_metrics()
         self._timers.vote(self.manager, self.root_device)
         self._writer.flush()
         if not self.manager.should_commit():
             raise _StepNotCommitted
+        if is_repairing:
+            self._loops.skip_gradient_hooks_once()
         self._timers.release(self.broadcast)
         self.model.on_commit()
         self._log_directories.has_committed = True

@@ -24,6 +24,7 @@ from procguard.adapters.torch.trainers.checkpoint_directory import staged
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.held_modules import HeldModules
+from procguard.adapters.transformers.late_commit import LateCommit
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
 
@@ -63,6 +64,7 @@ class BaseTrainer(Trainer):
     _data: TrainingData
     _has_stopped_early = False
     _held: HeldModules
+    _late_commit: LateCommit
     control: Any
     _total_loss_scalar: float
     _own_losses_start_step: int
@@ -107,6 +109,18 @@ class BaseTrainer(Trainer):
         finally:
             del self.__dict__["_prepare_inputs"]
 
+    @property
+    def loss_since_log(self) -> Any:
+        """The sum of the losses since the last log entry."""
+        return self._tr_loss
+
+    def run_gradient_hooks(self, model: Any) -> Any:
+        """Do what Trainer does between the backward pass and the update. Return the gradient norm."""
+        norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
+        norm = self._get_grad_norm(model, grad_norm=norm)
+        self.control = self.callback_handler.on_pre_optimizer_step(self.args, self.state, self.control)
+        return norm
+
     def own_losses(self) -> tuple[float, int]:
         """Return the total training loss and the step count for the steps that this process ran."""
         if not self._epochs.has_begun:
@@ -146,8 +160,9 @@ class BaseTrainer(Trainer):
             if not self._writer.requested:  # if a save was already requested at this step, do not repeat it
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
 
-    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+    def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> None:
         """End the epoch on request: first so that a checkpoint includes that, then for ``on_evaluate``."""
+        args = tr_loss, grad_norm if self._manager is None else self._late_commit.end_step(grad_norm), *args
         self._end_epoch_if_requested()
         super()._maybe_log_save_evaluate(*args, **kwargs)
         if self._end_epoch_if_requested():

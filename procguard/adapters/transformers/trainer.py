@@ -9,7 +9,7 @@ replica.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ from procguard.adapters.transformers.internals import (
     dump_progress,
     load_progress,
 )
+from procguard.adapters.transformers.late_commit import LateCommit
 from procguard.adapters.transformers.libraries import (
     drops_last_on_several_ranks,
     gathers_negatives,
@@ -154,13 +155,12 @@ class ProcGuardTrainer(BaseTrainer):
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._held, self._generations, self._step_losses = HeldModules(self), None, []
-        self._has_stopped_early = False
+        self._has_stopped_early, self._late_commit = False, LateCommit(self)
         self._manager = manager = replica.join(
             self.args.device,
             self._heal,
             self._healing_state,
             [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES, GENERATIONS],
-            [self, *self.callback_handler.callbacks],
         )
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
@@ -180,6 +180,7 @@ class ProcGuardTrainer(BaseTrainer):
         finally:
             self.args.dataloader_persistent_workers = persistent
             self.accelerator.__dict__.pop("prepare_data_loader", None)
+            self._late_commit.close()
             manager.shutdown()
             self._manager = self._reducer = None
             del self._writer
@@ -219,6 +220,13 @@ class ProcGuardTrainer(BaseTrainer):
     @property
     def _expected_replicas(self) -> int:
         return self._replicas or self.manager.expected_replicas
+
+    @property
+    def _replicas_with_samples(self) -> int:
+        """Counts the missing replicas, and those that the script has not declared."""
+        fixed = self._loader.sampler.global_batch
+        assert fixed is not None
+        return min(fixed.shares, max(self._expected_replicas, self.manager.num_participants()))
 
     @property
     def _has_fixed_batch(self) -> bool:
@@ -339,8 +347,17 @@ class ProcGuardTrainer(BaseTrainer):
         self._step_losses.append(loss)
         if self._calls_left:  # with a fixed global batch, the last call returns the loss of the whole job
             return torch.zeros_like(loss) if self._has_fixed_batch else loss
-        loss = self._finish_batches(model, num_items_in_batch, self._step_losses)
-        while not self._try_commit():
+        return self._commit(model, self._finish_batches(model, num_items_in_batch, self._step_losses))
+
+    def _commit(self, model: Any, loss: Any, run_hooks: Callable[[], None] | None = None) -> Any:
+        """Retry the step until it commits. ``run_hooks`` is given if Trainer has already run them once."""
+        while True:
+            if run_hooks is None and loop_of(self.manager).models.await_repair():
+                self._late_commit.postpone(model, partial(self._commit, model, loss))
+                return loss
+            self._writer.flush()
+            if self.manager.should_commit():
+                break
             if self.manager.should_stop():  # stop retrying, because a new quorum may never form
                 raise StopRequested
             model.zero_grad()
@@ -348,6 +365,8 @@ class ProcGuardTrainer(BaseTrainer):
             if self._epochs.needs_step_hooks:  # a heal overwrote the state that ``on_step_begin`` had set
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
+            if run_hooks is not None:
+                run_hooks()
         self._reducer.on_commit()
         self._totals.commit_step()
         self._callbacks.step_committed()
@@ -367,10 +386,6 @@ class ProcGuardTrainer(BaseTrainer):
         if not self._has_fixed_batch:
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
-
-    def _try_commit(self) -> bool:
-        self._writer.flush()
-        return self.manager.should_commit()
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
         if not self._remaining_batches:
@@ -392,9 +407,9 @@ class ProcGuardTrainer(BaseTrainer):
             if num_items_in_batch is None or not (self._has_fixed_batch and self._batches.weight):
                 return super().training_step(model, inputs, num_items_in_batch)
             # Give the loss the counts that it has when all replicas are alive.
-            factor = 1 / (self._batches.weight * self._expected_replicas)
+            factor = 1 / (self._batches.weight * self._replicas_with_samples)
             is_one_world = self._matches_torchrun and self.args.average_tokens_across_devices
-            replicas = self._expected_replicas if is_one_world else 1
+            replicas = self._replicas_with_samples if is_one_world else 1
             if factor == replicas == 1:
                 return super().training_step(model, inputs, num_items_in_batch)
             self.current_gradient_accumulation_steps *= factor

@@ -15,6 +15,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from procguard.admin.report.record import (
+    DIVERGENCES_MAX,
+    FEEDS_MAX,
+    HOSTS_MAX,
+    INCIDENTS_MAX,
+    SPANS_MAX,
     Incident,
     Kind,
     LaunchRecord,
@@ -30,8 +35,6 @@ from procguard.exit_codes import STOPPED
 from procguard.wire.feed_messages import ORIGIN_KINDS, EventKind, FeedEvent
 from procguard.wire.messages import Cause, CauseKind
 
-INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
-DIVERGENCES_MAX = 100
 TIMED_STEPS_MAX = 20
 """The usual step time is a moving average over about this many steps."""
 NOTE_ERROR_S = 0.5

@@ -7,10 +7,15 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from procguard.wire.messages import UInt63
+from procguard.wire.messages import Text, UInt63
 
 VERSION = 1
 Time = Annotated[float, Meta(ge=0, le=1e11)]
+INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
+DIVERGENCES_MAX = 100
+_BOUNDED, _FEW = Meta(max_length=4 * HOSTS_MAX), Meta(max_length=2 * INCIDENTS_MAX)
+"""Writers keep the limits above. Readers reject a record far beyond them, which could take minutes."""
+Hosts = Annotated[tuple[Text, ...], _BOUNDED]
 Outcome = Literal["finished", "stopped", "failed"]
 Kind = Literal["failure", "departure", "exclusion", "stall", "divergence"]
 CATEGORIES = {
@@ -30,25 +35,25 @@ class Incident(Struct, frozen=True):
     at: Time
     """When the incident began, which is before it was detected."""
     step: UInt63
-    replica: str
-    hosts: tuple[str, ...]
-    cause: str
-    root_cause: str = ""
+    replica: Text
+    hosts: Hosts
+    cause: Text
+    root_cause: Text = ""
     """The launcher's diagnosis."""
-    line: str = ""
+    line: Text = ""
     remaining: UInt63 = 0
     replicas: UInt63 = 0
     back_s: Time | None = None
     """The time from ``at`` until the job committed a step with the replica, or any step after a stall."""
     back_step: UInt63 | None = None
-    healed_from: str = ""
+    healed_from: Text = ""
     steps_lost: UInt63 = 0
     """Committed steps that were rolled back."""
     lost_s: Time = 0.0
     """How long the whole job paused, including repeated steps. Overlapping incidents each show all of it."""
     share_s: Time = 0.0
     """``lost_s``, divided among overlapping incidents."""
-    moved_to: tuple[str, ...] = ()
+    moved_to: Hosts = ()
     """The hosts on which the replica came back, if it left any of ``hosts``."""
     is_superseded: bool = False
     """Whether this stall ended in its replica's dropping out, an incident that includes it."""
@@ -62,33 +67,33 @@ class Origin(Struct, frozen=True):
     """Why a launcher terminated a replica's healthy ranks, whose exit the lighthouse may see first."""
 
     kind: Kind
-    hosts: tuple[str, ...]
-    cause: str
+    hosts: Hosts
+    cause: Text
 
 
 class Note(Struct, frozen=True):
     """A launcher's diagnosis of a failure."""
 
-    root_cause: str
-    line: str
+    root_cause: Text
+    line: Text
     began_at: Time
-    hosts: tuple[str, ...] = ()
+    hosts: Hosts = ()
     """The launcher's host."""
-    culprits: tuple[str, ...] = ()
+    culprits: Hosts = ()
     """The hosts at fault, if known."""
 
 
 class Span(Struct, frozen=True):
     """A period in which a replica trained on a host."""
 
-    host: str
+    host: Text
     began_at: Time
     ended_at: Time
 
 
 class Member(Struct):
     incarnation: str
-    hosts: tuple[str, ...]
+    hosts: Hosts
     since: Time
     feed: str
     origin: Origin | None = None
@@ -139,19 +144,19 @@ class LaunchRecord(Struct):
     steps_regained: UInt63 = 0
     """Rolled-back steps that a returning replica still had. They are not part of ``steps_lost``."""
     failures: UInt63 = 0
-    host_failures: dict[str, UInt63] = {}
-    incidents: list[Incident] = []
-    divergences: list[Incident] = []
+    host_failures: Annotated[dict[Text, UInt63], _BOUNDED] = {}
+    incidents: Annotated[list[Incident], _FEW] = []
+    divergences: Annotated[list[Incident], _FEW] = []
     """Separate from ``incidents``, because they neither interrupt training nor end with a recovery."""
-    spans: list[Span] = []
-    pauses: list[tuple[Time, Time]] = []
+    spans: Annotated[list[Span], _BOUNDED] = []
+    pauses: Annotated[list[tuple[Time, Time]], _BOUNDED] = []
     """The periods in which incidents kept the whole job from training."""
 
     # With the remaining fields, another launcher can continue the record.
-    feeds: list[str] = []
+    feeds: Annotated[list[str], _BOUNDED] = []
     position: UInt63 = 0
     """The number of events of the last feed that the record includes."""
-    members: dict[str, Member] = {}
+    members: Annotated[dict[str, Member], _BOUNDED] = {}
     replicas: UInt63 = 0
     pause: Pause | None = None
     rollback: Rollback | None = None
@@ -159,7 +164,7 @@ class LaunchRecord(Struct):
     """The last feed's total of declared pauses."""
     step_s: Time = 0.0
     timed_steps: UInt63 = 0
-    early_notes: dict[str, Note] = {}
+    early_notes: Annotated[dict[str, Note], _BOUNDED] = {}
     """The diagnoses that arrived before their failure, by replica."""
 
     @property

@@ -10,9 +10,11 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from procguard.admin.report.accounting import INCIDENTS_MAX, SPANS_MAX, closed
+from procguard.admin.report.accounting import closed
 from procguard.admin.report.record import (
     CATEGORIES,
+    INCIDENTS_MAX,
+    SPANS_MAX,
     VERSION,
     Incident,
     Kind,
@@ -31,7 +33,7 @@ _ENDINGS: dict[Outcome | None, tuple[Kind, str]] = {
     "failed": ("failure", "the launch failed"),
     "stopped": ("departure", "stopped on request"),
 }
-_DETAILS = re.compile(r"[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks: .*|, stacks: .*")
+_DETAILS = re.compile(r"(?<![0-9.])[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks: .*|, stacks: .*")
 """Causes that differ only in a duration, a step or a log's path are grouped."""
 _RANKS = re.compile(r"^ranks? [0-9, -]*[0-9]( on \S+| \(\S+\))? | \(rank [0-9]+\)$|(?<= \()rank [0-9]+: ")
 """The rank and host in a cause. A group of causes names them only if they are always the same."""

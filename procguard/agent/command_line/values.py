@@ -39,7 +39,7 @@ def directory(value: str) -> str:
         raise UsageError(f"{value!r} is not a valid directory. Use a path or a bucket's URL.")
     if isinstance(location := locate(value), BucketUrl):
         return str(location)
-    path = os.path.abspath(os.path.expanduser(value))
+    path = os.path.abspath(location)
     if os.path.exists(path) and not os.path.isdir(path):
         raise UsageError(f"{value!r} is a file. Use a directory, which need not exist yet.")
     return path

@@ -156,7 +156,9 @@ class Investigator:
         if late.expects_progress or self._steps.is_enforced or is_waiting:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
             plan = f"Not restarting, because {late.no_restart_reason}"
-            if late.restart_in_s is not None:
+            if late.activity is not None:
+                plan = f"Not restarting while {late.activity.value}. Wrap long operations in pause_progress()"
+            elif late.restart_in_s is not None:
                 plan = (
                     f"Restarting from the last snapshot in {late.restart_in_s:.0f} s, unless the workers' "
                     "stacks move. Wrap long operations in pause_progress()"

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
-from procguard.agent.diagnosis.evidence import Frame, RankState, has_user_code
+from procguard.agent.diagnosis.evidence import Frame, RankState, Stack, has_user_code, library_frames
 from procguard.agent.diagnosis.probe import ANSWER_TIMEOUT_S
+from procguard.agent.watch.standstill import Activity
 from procguard.agent.worker_hook import WorkerHook, query_hook
 from procguard.system import proc
 
 _SLEEPS = re.compile(rb"^State:\s+S.*^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE | re.DOTALL)
+_PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/futures/|/joblib/")
+_WAITS_IN_KERNEL = re.compile(r"do_wait|pipe_(read|wait)")
+CPU_SAMPLE_S, BUSY_FRACTION = 0.1, 0.25
 
 
 def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object] | None:
-    """Return values by PID that change when a worker moves, or None if a worker cannot be observed."""
+    """Return values by PID that change when a worker moves, or None if a worker cannot be observed.
+
+    The value is an ``Activity`` if waiting may help although the worker's stack stays the same.
+    """
     found: dict[int, object] = {}
     for local_rank in local_ranks:
         sockets = hook.sockets_by_pid(local_rank)
@@ -26,7 +35,7 @@ def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object]
             try:
                 found[pid] = _position(pid, sockets[pid])
             except (TimeoutError, BlockingIOError):  # it is suspended, or one call holds the GIL
-                found[pid] = None
+                found[pid] = Activity.COMPUTATION if _is_computing(pid) else None
             except (OSError, ValueError):
                 return None
     return found
@@ -42,8 +51,40 @@ def _position(pid: int, path: Path) -> object:
         return batches, [frame for frame in main if not frame.is_library]
     if state.is_waiting:  # polling for other ranks is not movement
         return [frame for frame in main if not frame.is_library]
+    helpers = sorted(filter(has_user_code, others)) if state.waits_for_thread else []
+    if _waits_for_child(pid, [main, *helpers]):
+        return Activity.CHILD_PROCESS
+    if _is_computing(pid):
+        return Activity.COMPUTATION
     if state.waits_for_thread:
-        return main, sorted(filter(has_user_code, others))
+        return main, helpers
     # A loop of the script can spend nearly all its time in one blocking call, so that only its wakeups show.
     # Libraries also wake up while they are stuck, as a DataLoader does.
     return main, sleeps[1] if sleeps and main and not main[-1].is_library else None
+
+
+def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
+    """A child that the worker does not wait for, such as a logger's service, is no evidence."""
+    files = [frame.file for stack in stacks for frame in library_frames(stack)]
+    if any("/torch/utils/data/" in each for each in files):  # its workers show progress with batches
+        return False
+    wchan = (proc.read_entry(f"{pid}/wchan") or b"").decode()
+    if not (_WAITS_IN_KERNEL.search(wchan) or any(map(_PROCESS_LIBRARIES.search, files))):
+        return False
+    return any(proc.state_of(child) in "RSD" and not _is_own(child) for child in proc.children_of(pid) or ())
+
+
+def _is_own(pid: int) -> bool:
+    """Return whether the process is one of ProcGuard's helpers, such as a listener."""
+    return b"procguard.client.membership" in (proc.read_entry(f"{pid}/cmdline") or b"")
+
+
+def _is_computing(pid: int) -> bool:
+    """Return whether the main thread is busy. That is no evidence with a GPU, where waits spin."""
+    with suppress(OSError):
+        if proc.state_of(pid) == "R" and b"/dev/nvidia" not in Path(f"/proc/{pid}/maps").read_bytes():
+            usage = Path(f"/proc/{pid}/task/{pid}/stat")
+            before_s, _ = proc.parse_usage(usage.read_bytes())
+            time.sleep(CPU_SAMPLE_S)
+            return proc.parse_usage(usage.read_bytes())[0] - before_s > BUSY_FRACTION * CPU_SAMPLE_S
+    return False

@@ -6,6 +6,7 @@ like a hang, so the limit grows until such a call fits into it.
 
 from __future__ import annotations
 
+from enum import Enum
 from math import inf
 
 from procguard.system.progress import GAP_FACTOR
@@ -16,6 +17,13 @@ NEARLY_EXPIRED_FRACTION = 0.75
 """Another node's timer may expire first, and this node must then double its limit too."""
 PASSED_S = 10.0
 """Not every step is reported, so the job has passed a step only after training beyond it for this long."""
+
+
+class Activity(Enum):
+    """Why waiting may help a worker whose stack does not move."""
+
+    CHILD_PROCESS = "a worker waits for its own child process"
+    COMPUTATION = "a worker is computing"
 
 
 class Standstill:

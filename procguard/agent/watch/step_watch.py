@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
-from procguard.agent.watch.standstill import Standstill
+from procguard.agent.watch.standstill import Activity, Standstill
 from procguard.agent.watch.steps import Steps
 from procguard.system.deadlines import SuspensionDetector
 from procguard.system.progress import GAP_FACTOR, WARMUP_STEPS, Signal, StepTimeEstimator, Watchdog
@@ -46,6 +46,8 @@ class ProgressAlert(NamedTuple):
     """False if the workers have never made progress. The script may simply have no steps or collectives."""
     restart_in_s: float | None = None
     """For a warning, the time until the restart if the workers keep standing still."""
+    activity: Activity | None = None
+    """For a warning, why the workers do not count as standing still."""
 
 
 class StepWatch:
@@ -96,6 +98,8 @@ class StepWatch:
         self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
         self._moved_at = self._others_moved_at = now
         self._positions: object = None
+        self._activity: Activity | None = None
+        self._child_seen_at = -inf
         self._standstill.begin_round()
         self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
@@ -235,16 +239,23 @@ class StepWatch:
     def wants_positions(self) -> bool:
         """Return whether the workers have been idle for so long that their stacks should be sampled."""
         with self._lock:
-            if 0 < self._standstill_limit_s() / 4 < self._watchdog.idle_s(self._now()):
+            idle_s = self._watchdog.idle_s(self._now())
+            if self._is_left_behind and 0 < self._restart_after_s / 4 < idle_s:
+                return True
+            if 0 < self._standstill_limit_s() / 4 < idle_s:
                 return not self._obstacle()
-            self._positions = None
+            self._positions = self._activity = None
             return False
 
     def on_positions(self, positions: object) -> None:
         """Record a sample of the stacks. None means that they are unknown, so the workers may be moving."""
         with self._lock:
-            if positions is None or self._positions not in (None, positions):
+            values = [*positions.values()] if isinstance(positions, dict) else []
+            self._activity = next((each for each in Activity if each in values), None)
+            if self._activity or positions is None or self._positions not in (None, positions):
                 self._moved_at = self._now()
+            if self._activity is Activity.CHILD_PROCESS:
+                self._child_seen_at = self._now()
             self._positions = positions
 
     def update_global_idle_s(self, idle_s: float) -> None:
@@ -262,7 +273,8 @@ class StepWatch:
                 self._no_restart_reason(),
             )
             if self._is_left_behind and no_restart_reason and self._restart_after_s:
-                timeout_s, no_restart_reason = self._restart_after_s, ""
+                with_child_s = max(0.0, idle_s - (now - self._child_seen_at))
+                timeout_s, no_restart_reason = self._restart_after_s + with_child_s, ""
             restart_in_s = None
             if (limit_s := self._standstill_limit_s()) and idle_s > min(timeout_s, limit_s) / 4:
                 timeout_s, obstacle = min(timeout_s, limit_s / 2), self._obstacle()
@@ -298,7 +310,9 @@ class StepWatch:
                 self._startup_s = max(self._startup_s, now - self._began_at)
             elif not no_restart_reason:
                 self._timed_out_step, self._retry_timeout_s = self._current_step(), GAP_FACTOR * idle_s
-            self._alert = ProgressAlert(why, False, no_restart_reason, expects_progress, restart_in_s)
+            self._alert = ProgressAlert(
+                why, False, no_restart_reason, expects_progress, restart_in_s, self._activity
+            )
             return self._alert
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:

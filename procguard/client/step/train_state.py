@@ -61,6 +61,8 @@ class TrainState:
         """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
         self.share_offset = 0
         """Added to the data position of a fixed global batch, whose size was different in earlier steps."""
+        self.loop_start: tuple[int, int] | None = None
+        """Where the script's own loop over epochs began in the job's first run, and its bound."""
         self.gradient_norms: list[Any] = []
         """The norms of recent steps. Healing copies them, so that a new replica can recognize an outlier."""
         self._cached_peer_state: dict[str, Any] | None = None
@@ -94,6 +96,8 @@ class TrainState:
         }
         if self.share_offset:
             saved["share_offset"] = self.share_offset
+        if self.loop_start is not None:
+            saved["loop_value"], saved["loop_bound"] = self.loop_start
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
@@ -103,7 +107,7 @@ class TrainState:
         checkpoint lacks. A shuffle seed therefore takes the place of ``committed_in``, as its bitwise
         complement. Only ``load_progress`` knows this, and restores the quorum ID as 0 (unknown).
         """
-        saved = self.save_progress()
+        saved = {key: each for key, each in self.save_progress().items() if not key.startswith("loop_")}
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
 
     def load_progress(self, saved: dict[str, int]) -> None:
@@ -120,6 +124,8 @@ class TrainState:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
         self.share_offset = offset
+        if "loop_value" in saved:
+            self.loop_start = saved["loop_value"], saved["loop_bound"]
 
     def parts(self) -> dict[str, Any]:
         parts: dict[str, Any] = transform(self._read(), pack)

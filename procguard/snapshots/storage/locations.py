@@ -12,8 +12,9 @@ from procguard.snapshots.storage.bucket import RETRY_S, BucketStorage, require_o
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.local import LocalStorage
 
-_URL = re.compile(r"(s3|gs|az)://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/[^/\x00-\x1f\x7f]+)*)/*")
-_COLLAPSED = re.compile(r"(s3|gs|az):/(?!/)")
+SCHEMES = ("s3", "gs", "az")
+_URL = re.compile(rf"({'|'.join(SCHEMES)})://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/[^/\x00-\x1f\x7f]+)*)/*")
+_COLLAPSED = re.compile(r"([a-z][a-z0-9+]+):/(?!/)")
 
 
 @dataclass(frozen=True)
@@ -39,17 +40,21 @@ Location = Path | BucketUrl
 
 
 def locate(directory: str | os.PathLike[str] | BucketUrl) -> Location:
-    """Parse a path or URL without I/O. Raises ``UsageError`` for an invalid or unsupported URL."""
+    """Parse a path or URL, and expand ``~``. Raises ``UsageError`` for an invalid or unsupported URL."""
     if isinstance(directory, BucketUrl):
         return directory
     text = os.fspath(directory)
-    if _COLLAPSED.match(text):
+    # Earlier releases created a local directory for another scheme, and it must still open.
+    if (collapsed := _COLLAPSED.match(text)) and (collapsed[1] in SCHEMES or not os.path.isdir(text)):
+        fix = (
+            f"{text.replace(':/', '://', 1)!r}" if collapsed[1] in SCHEMES else "an s3://, gs:// or az:// URL"
+        )
         raise UsageError(
-            f"{text!r} looks like a URL that has lost a slash, as it does in pathlib.Path; pass "
-            f"{text.replace(':/', '://', 1)!r} as a string"
+            f"{text!r} looks like a URL that has lost a slash, as it does in pathlib.Path; pass {fix} as a "
+            "string, or the absolute path of a local directory"
         )
     if "://" not in text:
-        return Path(text)
+        return Path(os.path.expanduser(text))
     if not (match := _URL.fullmatch(text)) or {".", ".."} & {*match[3].split("/")}:
         raise UsageError(
             f"{text!r} is not a valid directory; use the path of a mounted directory, or s3://BUCKET/PREFIX, "

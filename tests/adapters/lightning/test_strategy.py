@@ -771,31 +771,3 @@ def test_a_grad_scaler_that_overflows_many_times_in_a_row_trains_as_in_plain_lig
     weight, scale = train("auto")
     assert weight and scale < 2.0**20
     assert train(ProcGuardStrategy()) == (weight, scale)
-
-
-def repair(module: Any) -> None:
-    [each.grad.nan_to_num_(0.5) for each in module.parameters()]
-
-
-def test_a_module_that_repairs_nan_gradients_trains_as_in_plain_lightning_and_is_told(caplog: Any) -> None:
-    class Module(lightning.LightningModule):  # type: ignore[misc]
-        def __init__(self) -> None:
-            super().__init__()
-            self.weight = torch.nn.Parameter(torch.zeros(1))
-
-        def training_step(self, batch: Any, batch_idx: int) -> Any:
-            return (self.weight * (batch - 3.5).sqrt()).mean()
-
-        def on_before_optimizer_step(self, optimizer: Any) -> None:
-            repair(self)
-
-        def configure_optimizers(self) -> Any:
-            return torch.optim.SGD(self.parameters(), lr=0.1)
-
-    def train(strategy: Any) -> float:
-        trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=1, barebones=True)
-        trainer.fit(module := Module(), DataLoader(range(12), 3))
-        return module.weight.item()
-
-    assert train(ProcGuardStrategy()) == train("auto") < 0
-    assert caplog.text.count("Module.on_before_optimizer_step tests for non-finite gradients") == 1

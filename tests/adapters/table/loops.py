@@ -159,12 +159,13 @@ def range_with_set_epoch(body):
 
 @loop(Promise.RIGHT)
 def range_after_logging_the_step(body):
-    print("starting at", body.manager.current_step())
+    step = body.manager.current_step()
+    print(f"starting at {step}, with {len(body.loader)} batches per epoch")
     for epoch in range(EPOCHS):
         one_epoch(body, epoch)
 
 
-@loop(Promise.AMBIGUOUS)
+@loop(Promise.RIGHT)
 def range_with_an_unrelated_int(body):
     body.register({"bad_epochs": 1})
     for epoch in range(EPOCHS):

@@ -147,15 +147,8 @@ def trainer_scripts(front_end, train, recipe, **styles):
 # Accelerate's loader has neither take() nor enumerate(), and taking a batch from it commits the script to
 # train on that batch.
 NOT_IN_ACCELERATE = {"steps_with_take", "epochs_with_enumerate", "epochs_with_peeks", "range_after_a_peek"}
-# Accelerate's loader has always assumed that a loop counts from 0, whatever the script has read.
-PROMISES = {
-    "range_after_logging_the_step": Promise.RIGHT,
-    "range_with_an_unrelated_int": Promise.RIGHT,
-    "range_from_a_registered_epoch": Promise.AMBIGUOUS,
-    "range_from_the_step": Promise.AMBIGUOUS,
-    "range_from_loader_epoch": Promise.AMBIGUOUS,
-    "while_checks_epoch_last": Promise.AMBIGUOUS,
-}
+# Without a loop variable, Accelerate's loader assumes that a loop counts from 0.
+PROMISES = {"while_checks_epoch_last": Promise.AMBIGUOUS}
 SCRIPTS = [
     *(
         script("accelerate", name, Usual, PROMISES.get(name))

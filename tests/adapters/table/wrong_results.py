@@ -21,27 +21,14 @@ _COUNTS_FROM_ZERO = {
     "snapshot_at_boundary": "run 2 trained 12 steps instead of 6",
     **dict.fromkeys(("heal_mid_epoch", "heal_at_boundary", "heal_in_last_step"), OUTLASTS_ITS_PEER),
 }
-_SKIPS_EPOCHS_TWICE = {
-    "resume_mid_epoch": "run 2 trained 0 steps instead of 5",
-    "resume_at_boundary": "run 2 trained 0 steps instead of 6",
-    "resume_twice": "run 2 should have stopped, but after 5 steps: finished",
-    "snapshot_at_boundary": "run 2 trained (0|4) steps instead of 6",
-    "heal_mid_epoch": "run 2 trained 0 steps instead of 5",
-    "heal_at_boundary": "run 2 trained 0 steps instead of 6",
-    "heal_in_last_step": "run 2 trained 0 steps instead of 1",
-}
+_AFTER_AN_EPOCH = (
+    *("resume_mid_epoch", "resume_at_boundary", "resume_twice", "rerun_finished_job", "snapshot_at_boundary"),
+    *("heal_mid_epoch", "heal_at_boundary", "heal_in_last_step"),
+)
 _WRONG_DECAY = dict.fromkeys(("resume_mid_epoch", "resume_at_boundary"), OTHER_WEIGHTS)
 _INDEX_RESTARTS = dict.fromkeys(("resume_in_first_epoch", "resume_mid_epoch"), OTHER_WEIGHTS)
 
 WRONG_RESULTS = {
-    "prepare-range_with_an_unrelated_int-Usual": {
-        "resume_mid_epoch": "run 2 trained 11 steps instead of 5",
-        "resume_at_boundary": "run 2 trained 12 steps instead of 6",
-        "resume_twice": OTHER_WEIGHTS,
-        "snapshot_at_boundary": "run 2 trained (12|10) steps instead of 6",
-        "heal_mid_epoch": OUTLASTS_ITS_PEER,
-        "heal_at_boundary": OUTLASTS_ITS_PEER,
-    },
     "prepare-while_checks_epoch_last-Usual": {"rerun_finished_job": "run 2 trained 3 steps instead of 0"},
     "prepare-while_checks_a_local_step-Usual": _COUNTS_FROM_ZERO,
     "prepare-two_loops_over_epochs-ManualDecay": _WRONG_DECAY,
@@ -50,12 +37,7 @@ WRONG_RESULTS = {
     "prepare-while_with_own_data-SchedulerAfterZeroGrad": dict.fromkeys(
         ("resume_in_first_epoch", "resume_mid_epoch", "resume_at_boundary"), OTHER_WEIGHTS
     ),
-    "accelerate-range_from_a_registered_epoch-Usual": _SKIPS_EPOCHS_TWICE,
-    "accelerate-range_from_the_step-Usual": _SKIPS_EPOCHS_TWICE,
-    "accelerate-range_from_loader_epoch-Usual": _SKIPS_EPOCHS_TWICE,
-    "accelerate-while_checks_epoch_last-Usual": dict.fromkeys(
-        (*_SKIPS_EPOCHS_TWICE, "rerun_finished_job"), EMPTY_PASS
-    ),
+    "accelerate-while_checks_epoch_last-Usual": dict.fromkeys(_AFTER_AN_EPOCH, EMPTY_PASS),
     "accelerate-while_checks_a_local_step-Usual": _COUNTS_FROM_ZERO,
     "accelerate-range_from_zero-ManualDecay": _WRONG_DECAY,
     "accelerate-two_loops_over_epochs-ManualDecay": _WRONG_DECAY,

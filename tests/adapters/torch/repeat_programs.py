@@ -45,12 +45,12 @@ class Network(nn.Module):
         return (self.blocks(batch["inputs"]) - targets).square().mean()
 
 
-def reference(steps):
+def reference(steps, zeroed=None):
     model = Network(is_random=False)
     optimizer = torch.optim.SGD(model.parameters(), 1e-3, 0.9)
-    for _, batch in zip(range(steps), DataLoader(Rows(False, False), GLOBAL_BATCH), strict=False):
+    for step, batch in zip(range(steps), DataLoader(Rows(False, False), GLOBAL_BATCH), strict=False):
         optimizer.zero_grad()
-        model(batch).backward()
+        (model(batch) * (step != zeroed)).backward()
         optimizer.step()
     return weights(model)
 
@@ -65,6 +65,7 @@ def train(
     factor=1e4,
     is_stuck=False,
     own_noise=False,
+    repairs=False,
     **options,
 ):
     """The last rank of the last replica scales its loss by ``factor`` in the steps ``faults``.
@@ -91,13 +92,15 @@ def train(
     attempts, sizes = Counter(), []
     for step in manager.steps(STEPS):
         is_faulty = (replica, rank) == (replicas - 1, ranks - 1) and step in faults
-        scale = factor if is_faulty and (is_stuck or not attempts[step]) else 1
+        scale = float(factor) if is_faulty and (is_stuck or not attempts[step]) else 1
         scale *= 1 + own_noise * torch.rand((), generator=noise).item()
         attempts[step] += 1
         optimizer.zero_grad()
         batches = loader.micro_batches()
         for batch in batches:
             (scale * model(batch) / len(batches)).backward()
+        for each in network.parameters() if repairs else ():
+            each.grad.nan_to_num_(0.0)
         if not step and manager.num_participants() < replicas:
             time.sleep(0.05)
             manager.abandon_step()

@@ -157,6 +157,38 @@ def stores_before_range(manager, loader, train):
     logs_inside_range(manager, loader, train)
 
 
+def prints_more_before_range(manager, loader, train):
+    print(f"{manager.current_step()}, {len(loader)}")
+    done = 0
+    while done < EPOCHS:
+        for batch in loader:
+            train(batch)
+        done += 1
+
+
+def counts_from_one(manager, loader, train):
+    print(f"{100 * manager.current_step() / STEPS:.0f}% done".upper())
+    for _ in range(1, EPOCHS + 1):
+        for batch in loader:
+            train(batch)
+
+
+def counts_from_one_at_the_epoch(manager, loader, train):
+    for _ in range(loader.epoch + 1, EPOCHS + 1):
+        assert [train(batch) for batch in loader]
+
+
+def subtracts_the_epoch(manager, loader, train):
+    for _ in range(EPOCHS - loader.epoch):
+        assert [train(batch) for batch in loader]
+
+
+def counts_the_remaining_epochs(manager, loader, train):
+    remaining = EPOCHS - loader.epoch
+    for _ in range(remaining):
+        assert [train(batch) for batch in loader]
+
+
 def logs_before_range(manager, loader, train):
     log = logging.getLogger(__name__)
     log.info("epoch %d", loader.epoch)
@@ -206,7 +238,9 @@ def warnings(caplog):
         *[(each, 0) for each in (logs_inside_range, next_with_default, next_with_except, peeks)],
         *[(each, 0) for each in (checks_epoch_first, peeks_until_a_step, logs_before_range)],
         *[(each, 1) for each in (checks_epoch_last, checks_step_last, checks_own_epoch_last)],
-        *[(each, 1) for each in (starts_at_the_step, registers_its_epoch, restarts_its_iterator)],
+        *[(each, 0) for each in (starts_at_the_step, registers_its_epoch, stores_before_range)],
+        *[(each, 0) for each in (counts_from_one, counts_from_one_at_the_epoch, counts_the_remaining_epochs)],
+        *[(each, 1) for each in (restarts_its_iterator, prints_more_before_range, subtracts_the_epoch)],
     ],
 )
 def test_a_resumed_loop_ends_with_the_weights_of_plain_pytorch(loop, num_warnings, tmp_path, caplog):
@@ -215,10 +249,15 @@ def test_a_resumed_loop_ends_with_the_weights_of_plain_pytorch(loop, num_warning
     torch.testing.assert_close(run(loop, tmp_path), plain())
 
 
+@pytest.mark.parametrize("loop", [counts_from_one, counts_from_one_at_the_epoch])
+def test_a_loop_variable_of_1_after_one_epoch_is_compared_with_that_of_the_first_run(loop, tmp_path):
+    run(loop, tmp_path, stop_at=BATCHES)
+    torch.testing.assert_close(run(loop, tmp_path), plain())
+
+
 @pytest.mark.parametrize(
     "loop",
     [
-        stores_before_range,
         leaves_epochs_early,
         counts_its_batches,
         counts_its_steps,

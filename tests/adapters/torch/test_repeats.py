@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import socket
+import threading
+
 import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from procguard.adapters.torch import prepare  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
+from procguard.snapshots.directory import CheckpointDirectory  # noqa: E402
 from tests.adapters.torch.repeat_programs import ODD_SAMPLE, ODD_STEP, STEPS, reference  # noqa: E402
+from tests.harness.waiting import until  # noqa: E402
 
 pytestmark = pytest.mark.sample(4)
 
@@ -43,7 +48,7 @@ def assert_state(results, expected):
     ],
 )
 def test_a_large_error_is_blamed_on_its_replica_and_never_applied(job, replicas, ranks, mode):
-    options = {"check_outliers": None, "checkpoint_dir": "checkpoints"}
+    options = {"check_outliers": None, "checkpoint_dir": "checkpoints", "factor": 1e8}
     results, logs = run(job, replicas, ranks, mode=mode, faults=[8], **options)
     assert_state(results, reference(STEPS))
     assert [log.count(f"{BLAME} in step 8") for log in logs] == [0] * (replicas - 1) + [1]
@@ -66,6 +71,20 @@ def test_repeats_do_not_change_a_healthy_job_with_dropout_augmentation_and_batch
     assert results[0]["repeats"] == {str(step): 1 for step in (ODD_STEP, *audited)}
     (warning,) = [line for line in "".join(logs).splitlines() if "the data is the cause" in line]
     assert f" {ODD_SAMPLE}" in warning and BLAME not in "".join(logs)
+
+
+@pytest.mark.parametrize(
+    ("repairs", "ranks", "mode"),
+    [
+        (True, 1, "plain"),
+        pytest.param(True, 2, "fsdp", marks=slow),
+        pytest.param(False, 2, "plain", marks=slow),
+    ],
+)
+def test_a_nan_on_one_replica_discards_the_step_only_if_the_script_leaves_it(job, repairs, ranks, mode):
+    results, _ = run(job, 2, ranks, mode=mode, faults=[8], factor="nan", repairs=repairs)
+    assert_state(results, reference(STEPS, zeroed=8 if repairs else None))
+    assert results[0]["repeats"] == ({} if repairs else {"8": 1})
 
 
 @slow
@@ -130,6 +149,27 @@ def test_a_step_that_cannot_be_repeated_commits_with_a_warning(caplog, has_loade
         manager.shutdown()
     (warning,) = [text for text in caplog.messages if "gradient norm" in text]
     assert "step 7" in warning and why in warning
+
+
+def test_by_default_a_run_of_outliers_commits_is_reported_once_and_keeps_an_earlier_checkpoint(
+    caplog, tmp_path
+):
+    data = torch.utils.data.DataLoader(torch.ones(60, 2))
+    manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path, checkpoint_every=5)
+    try:
+        for step in manager.steps(60):
+            optimizer.zero_grad()
+            (model(loader.take()) * (1000 if step in (22, 24, 26) else 1)).backward()
+            assert optimizer.step()
+            if step % 5 == 0:  # a checkpoint is skipped while another one is being written
+                until(lambda step=step: not step or (tmp_path / f"step-{step:09d}.dcp").exists())
+                until(lambda: not any(each.name == "procguard-writer" for each in threading.enumerate()))
+    finally:
+        manager.shutdown()
+    (warning,) = [text for text in caplog.messages if "gradient norm" in text]
+    assert all(each in warning for each in ("step 22", "replica 0", socket.gethostname(), "samples 22"))
+    steps = CheckpointDirectory(tmp_path).steps()
+    assert len(steps) == 4 and min(steps[:3]) > 26 and 15 <= steps[3] <= 22
 
 
 def test_an_error_whose_norm_overflows_is_not_taken_for_a_grad_scalers_overflow():

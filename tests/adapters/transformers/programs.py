@@ -84,7 +84,7 @@ class WeightedClasses(transformers.Trainer):
         return torch.nn.functional.cross_entropy(logits, inputs["labels"], torch.tensor([1.0, 3.0]))
 
 
-def classifier(prepared, has_own_loss=False):
+def classifier(prepared, has_own_loss=False, **options):
     """The model accepts ``num_items_in_batch``, but its loss is a mean that ignores it."""
     dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
     model = transformers.BertForSequenceClassification(
@@ -92,7 +92,9 @@ def classifier(prepared, has_own_loss=False):
     )
     rows = [{"input_ids": row, "labels": row[0] % 2} for row in torch.randint(1, 9, (37, 4))]
     settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 3, "num_train_epochs": 3}
-    args = transformers.TrainingArguments("output", learning_rate=0.1, optim="sgd", **settings | QUIET)
+    args = transformers.TrainingArguments(
+        "output", learning_rate=0.1, optim="sgd", **settings | QUIET | options
+    )
     trainer = WeightedClasses if has_own_loss else transformers.Trainer
     return prepared(trainer)(model, args, train_dataset=rows)
 

@@ -85,6 +85,16 @@ def test_the_weights_match_ddp_through_a_kill_and_a_preemption(new_job, program,
         assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
+def test_replicas_that_the_script_has_not_declared_do_not_enlarge_the_step(new_job):
+    options = {"max_steps": 2, "max_grad_norm": 0, "train_sampling_strategy": "sequential"}
+    with new_job("plain") as job:
+        expected = job.run("classifier", 1, 2, **options)[0]
+    own = {"replicas": 1, "global_batch_size": 12, "min_replica_size": 2, "manager": MANAGER}
+    with new_job("replicas") as job:
+        results = job.run("classifier", 2, gradient_accumulation_steps=1, procguard=own, **options)
+    assert results[0]["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+
+
 def lines(directory, name):
     return Counter(line for path in directory.glob(f"{name}-*.txt") for line in path.read_text().splitlines())
 

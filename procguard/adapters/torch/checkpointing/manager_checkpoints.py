@@ -25,6 +25,7 @@ from procguard.client.progress import set_hang_timeout
 from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
+from procguard.snapshots.outlier_runs import OutlierRuns
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
 BLOCKED_POLLS = 3
@@ -70,6 +71,7 @@ class ManagerCheckpoints:
                 exits_on_restart=manager.stops_on_sigterm,
             )
             self.snapshots.resume(state.read_saved, state.load)
+        self.outliers = OutlierRuns(self.snapshots.directory.storage)
         self._unreported_step = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
         """The step that this replica had reached. The first commit shows whether a peer still had it."""
         if not self.snapshots.outlives_process:

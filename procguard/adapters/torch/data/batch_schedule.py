@@ -218,7 +218,7 @@ class BatchSchedule:
             raise UsageError(
                 f"{'; '.join(bad.values())}. Fix or remove these samples, pass skip_bad_batches=True to "
                 "prepare() or ElasticLoader, or call reduce_gradients() on the model instead of backward() "
-                "for such a batch"
+                "for such a batch. If the optimizer itself handles NaN, pass on_nonfinite='ignore'"
             )
         for reason in bad.values():
             _log.warning("Skipping a batch: %s", reason)

@@ -31,6 +31,7 @@ from procguard.adapters.torch.gradients.norms import GradientNorms
 from procguard.adapters.torch.gradients.reduction import Reduction, num_extras_needed
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
 from procguard.adapters.torch.gradients.stale import StaleGradients
+from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import (
     backward_must_start_step,
     begin_step_after_backward,
@@ -147,7 +148,8 @@ class DistributedDataParallel(nn.Module):
     def _install_hooks(self) -> None:
         parameters, trained = self._averaged.including_frozen(), self._averaged.tensors
         is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
-        is_plain = not (self._torch_wrappers or any(map(is_dtensor, parameters)))
+        self._is_sharded = any(map(is_dtensor, parameters))
+        is_plain = not (self._torch_wrappers or self._is_sharded)
         self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
         self._may_miss_backward = self._is_alone and self._overlaps
         """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
@@ -210,6 +212,8 @@ class DistributedDataParallel(nn.Module):
         if self._may_miss_backward and isinstance(finished, LocalPass) and finished.may_be_outdated():
             self._finish_late()
         self._run_deferred_checks()
+        if self._finite is not None:
+            self._finite.check_repair(self._averaged.tensors)
         self._check_parameters()
         self._check_ranks()
 
@@ -329,6 +333,14 @@ class DistributedDataParallel(nn.Module):
         finished, self._finished_reduction = self._finished_reduction, None
         if finished is not None and finished.step == self._manager.steps_begun():
             finished.sync_before_commit()
+
+    def _awaits_repair(self) -> bool:
+        if self._finite is None or not loop_of(self._manager).script_may_repair:
+            return False
+        self._finish_missed_backward()
+        self._run_deferred_checks()
+        awaits = self._finite.awaits_repair
+        return any(all_gather_values(awaits)) if self._is_sharded else awaits  # a NaN may be in one shard
 
     def _check_parameters(self) -> None:
         arrived, self._arrived = self._arrived, set()

@@ -3,7 +3,8 @@
 Gradient buckets are normally all-reduced during the backward pass, so a non-finite value may be found too
 late to hold it back. Recovery therefore takes two attempts:
 
-1. The affected replica reports an error, so all replicas discard the step and retry it.
+1. The affected replica reports an error, so all replicas discard the step and retry it. By default, that
+   waits until the commit, and happens only if the script has neither repaired nor dropped the gradients.
 2. In the retry, the all-reduce is deferred until the backward pass ends. If the replica's gradients are
    non-finite again, it is *excluded*: all its ranks send zeros instead.
 
@@ -26,14 +27,16 @@ from procguard.adapters.torch.gradients.norms import GradientNorms, Summarizer
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.client.console import recovery_level
+from procguard.client.healing.shards import local
 from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
-"""Consecutive ``GradScaler`` overflows that make a replica faulty. Steps where all overflow do not count."""
-EXCLUDED, LAST_CHECK_FINITE = 0, 1
+"""Consecutive overflows or repairs that make a replica faulty. Steps where all have one do not count."""
+EXCLUDED, NEEDS_REPAIR, LAST_CHECK_FINITE = 0, 1, 2
 """Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
 - Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
+- Index ``NEEDS_REPAIR``: this replica sent non-finite gradients, which the script may yet repair.
 - Index ``LAST_CHECK_FINITE + r``: rank ``r`` of this replica had finite gradients when they were last
   checked. A sum of zero means that no replica had finite gradients on rank ``r``.
 """
@@ -67,14 +70,22 @@ class FiniteCheck:
         self._finite_before = False
         self._overflows = 0
         self._follows_overflow = False
+        self._may_repair = False
+        self._unrepaired_step = self._sent_nonfinite_in = self._received_nonfinite_in = -1
+        """The last two identify an attempt, as ``manager.steps_begun()``."""
 
     def begin(self) -> None:
-        step = self._manager.current_step()
+        manager, loop = self._manager, loop_of(self._manager)
+        step = manager.current_step()
+        # Without a barrier, the peers could commit before this replica rejects the gradients.
+        can_wait = loop.script_may_repair and (manager.confirms_steps or not manager.has_peers)
+        has_missed_repair = step == self._unrepaired_step or self._is_excluded
+        self._may_repair = can_wait and not (has_missed_repair or loop.has_scaler)
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
         self._step, self._indices, self._summaries, self._is_excluded = step, [], [], False
-        self.takes_norms = loop_of(self._manager).recorder is not None
+        self.takes_norms = loop.recorder is not None
 
     def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
         """Keep one number for each of these parameters' gradients. A NaN or infinity propagates to it."""
@@ -108,7 +119,10 @@ class FiniteCheck:
         self._was_finite = are_finite
         if is_finite:
             self._overflows = 0
-        is_faulty = not is_finite and (not loop_of(manager).has_scaler or self._overflows >= OVERFLOWS_MAX)
+        is_handled = (loop_of(manager).has_scaler or self._may_repair) and self._overflows < OVERFLOWS_MAX
+        is_faulty = not (is_finite or is_handled)
+        if self._may_repair and is_handled and not is_finite:
+            self._sent_nonfinite_in = manager.steps_begun()
         if self.defers_allreduce and dist.is_initialized() and dist.get_world_size() > 1:
             is_faulty = any(all_gather_values(is_faulty))
         self._is_excluded = is_faulty and self.defers_allreduce and not contribution_of(manager).is_required
@@ -131,10 +145,41 @@ class FiniteCheck:
             manager.report_error(FloatingPointError(self._error_message()))
         return self._is_excluded
 
-    def flags(self, rank: int) -> list[int]:
-        """Return the flags that this rank sets. Their sums are only tested for zero, so any dtype is safe."""
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether this attempt can commit only if the script repairs or drops its averaged gradients."""
+        manager = self._manager
+        is_nonfinite = manager.steps_begun() in (self._sent_nonfinite_in, self._received_nonfinite_in)
+        return is_nonfinite and manager.errored() is None and not loop_of(manager).has_scaler
+
+    def check_repair(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Fail the step if the update would be non-finite. With several optimizers, it has already begun."""
+        manager = self._manager
+        if not self.awaits_repair:
+            return
+        gradients = [each.grad for each in parameters if each.grad is not None]
+        if all(local(each).isfinite().all() for each in (*gradients, *parameters)):
+            return
+        self._unrepaired_step = self._step
+        if self._sent_nonfinite_in == manager.steps_begun():
+            manager.report_nonfinite()
+            manager.report_error(FloatingPointError(self._error_message()))
+        else:
+            manager.report_error(CollectiveError("a peer's gradients are non-finite", manager.quorum_id()))
+
+    def flags(self, rank: int, *, is_checked: bool) -> dict[int, Any]:
+        """Return the flags that this rank sets. Their sums are only tested for zero, so any dtype is safe.
+
+        Args:
+            is_checked: whether the host has read this pass's results.
+        """
         finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
-        return [EXCLUDED] * self._is_excluded + [LAST_CHECK_FINITE + rank] * finite_before
+        flags: dict[int, Any] = {EXCLUDED: self._is_excluded, LAST_CHECK_FINITE + rank: finite_before}
+        flags[NEEDS_REPAIR] = self._sent_nonfinite_in == self._manager.steps_begun()
+        flags = {index: 1.0 for index, is_set in flags.items() if is_set}
+        if self._may_repair and self._summaries and not is_checked:
+            flags[NEEDS_REPAIR] = (torch.cat(self._summaries) * 0).sum()  # 0 or NaN, without a host sync
+        return flags
 
     def rescale_factor(self, flags: Sequence[float], rank: int, *, gradients_in_use: bool) -> float:
         """Return the factor that makes up for excluded replicas, given the all-reduced ``flags``.
@@ -142,6 +187,8 @@ class FiniteCheck:
         If the training loop already has the gradients, it is too late to rescale them, and the step fails.
         """
         manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
+        if flags[NEEDS_REPAIR]:
+            self._received_nonfinite_in = manager.steps_begun()
         self._overflows = (
             self._overflows + 1 if self._follows_overflow and flags[LAST_CHECK_FINITE + rank] else 0
         )

@@ -230,7 +230,8 @@ class Reduction:
                 # Check for non-finite gradients now, because peers can commit once the last bucket is sent.
                 self._handle_nonfinite()
             if self._check is not None and self._check.exclusion_enabled:
-                extras |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
+                flags = self._check.flags(self._rank, is_checked=not self._postpones_finite_check)
+                extras |= {FLAGS + index: value for index, value in flags.items()}
         bucket = self._buckets[number]
         flat = bucket.tensor_to_reduce(extras)
         average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))

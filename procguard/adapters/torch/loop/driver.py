@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
-from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
-from procguard.adapters.torch.loop.position import Counting
+from procguard.adapters.torch.loop.guesses import loop_start, may_be_epoch_counter
+from procguard.adapters.torch.loop.position import Counting, LoopStart
 from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
+from procguard.client.step.train_state import TrainState
 from procguard.errors import UsageError
 from procguard.system.logs import once_per_console
 
@@ -39,12 +40,15 @@ class LoopState(Protocol):
 class LoopDriver:
     """Receives the Manager's events. It is created before the Manager joins the job."""
 
-    def __init__(self, manager: Any, committed_step: Callable[[], int]) -> None:
-        self._manager, self._committed_step = manager, committed_step
+    def __init__(self, manager: Any, read_state: Callable[[], TrainState]) -> None:
+        self._manager, self._read_state = manager, read_state
         self._loop = loop_of(manager)
         self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
         self._has_reported_end = False
         self._peer_finished = threading.Condition()
+
+    def _committed_step(self) -> int:
+        return self._read_state().progress.step
 
     # --- what the script calls ----------------------------------------------------------------------
 
@@ -109,13 +113,24 @@ class LoopDriver:
                 lambda: self._position.peer_has_finished(self._committed_step()), wait_s
             )
 
+    def epochs_skipped(self, epoch: int) -> int | None:
+        """At the first pass, return how many epochs the script's loop has skipped, if its variable tells."""
+        state = self._read_state()
+        if (start := loop_start()) is None:
+            return None
+        if epoch == 0 and state.loop_start is None:
+            state.loop_start = start
+        return None if state.loop_start is None else start.epochs_skipped(LoopStart(*state.loop_start), epoch)
+
     def skip_pass(self, epoch: int, requested: int | None) -> bool:
         """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
         manager, position, has_counter = self._manager, self._position, partial(self.may_have_counter, epoch)
         if position.counting is Counting.UNKNOWN:
             counting = Counting.FROM_JOB
-            if not position.uses_steps:
-                counting = self._guesses.counting(has_counter, is_told=requested is not None)
+            skipped = None if position.uses_steps else self.epochs_skipped(epoch)
+            if not (position.uses_steps or 0 < epoch == skipped):
+                is_told = requested is not None
+                counting = self._guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0)
             position.assume(counting, epoch)
             if counting is Counting.FROM_ZERO and manager.resumed is not None:
                 manager.resumed.on_loop_restarted()

@@ -7,16 +7,14 @@ count for themselves. If a wrong guess would change training after a restart, th
 from __future__ import annotations
 
 import ast
-import inspect
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from itertools import cycle
-from types import CodeType
 from typing import Any
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.loop.position import Counting
+from procguard.adapters.torch.loop.position import Counting, LoopStart
 from procguard.client.healing.state_tree import by_path
 from procguard.system.logs import once_per_console
 
@@ -28,8 +26,6 @@ ASSUMPTIONS = {
     ),
 }
 HAS_COUNTER = "The registered state contains an integer that may be the script's epoch"
-NAN_FUNCTIONS = {"nan_to_num", "nan_to_num_", "isnan", "isinf", "isfinite"}
-FRAMEWORKS = {"torch", "lightning", "transformers", "procguard"}
 LOGGED_READS_MAX = 20
 """Bounds the inspections of a script that logs its position in every step."""
 EXPLICIT_FORMS = "To make this explicit, count with loader.epochs(n) or manager.steps(n)"
@@ -44,10 +40,10 @@ class Guesses:
     def __init__(self) -> None:
         self.reads: set[str] = set()
         self._logged_reads = 0
-        self._has_warned = self._has_checked_wrappers = False
+        self._has_warned = self._has_checked_wrappers = self._is_seen = False
 
     def on_read(self, getter: str) -> None:
-        """Nothing else distinguishes ``range(loader.epoch, n)`` from ``range(n)``."""
+        """This is the evidence about a loop that has no ``loop_start``."""
         if getter not in self.reads and internals.is_called_by_script(getter):
             if self._logged_reads < LOGGED_READS_MAX and _only_logs(getter):
                 self._logged_reads += 1
@@ -63,24 +59,25 @@ class Guesses:
             _log.warning("%s", text)
 
     def counting(
-        self, has_counter: Callable[[], bool], *, is_told: bool, fixed: Counting | None = None
+        self, has_counter: Callable[[], bool], *, is_told: bool, is_seen: bool, fixed: Counting | None = None
     ) -> Counting:
         """Before the first pass, guess how the script counts epochs.
 
         Args:
             has_counter: returns whether the registered state may contain the script's epoch.
             is_told: whether ``set_epoch`` makes the guess irrelevant.
+            is_seen: whether the loop's variable shows that the loop is at its beginning.
             fixed: what the front end assumes despite any evidence. Accelerate's loader always counts from 0.
         """
-        loop, names = _epoch_loop()
+        (loop, *_), names = _epoch_loops()
         if _is_bounded_by_job(loop, names):
             return Counting.FROM_JOB
-        counting, reason = Counting.FROM_JOB, ""
-        if self.reads:
-            reason = f"The script has used {' and '.join(sorted(self.reads))} before its loop"
+        counting, reason, self._is_seen = Counting.FROM_JOB, "", is_seen
+        if reads := self.reads & {"load_state_dict"} if is_seen else self.reads:
+            reason = f"The script has used {' and '.join(sorted(reads))} before its loop"
         elif loop is not None and _exits_at_position(loop, names):
             reason = "The script's loop ends at an epoch or step of the job"
-        elif has_counter():
+        elif not is_seen and has_counter():
             reason = HAS_COUNTER
         else:
             counting = Counting.FROM_ZERO
@@ -94,17 +91,17 @@ class Guesses:
 
     def review(self, has_counter: Callable[[], bool], assumed: Counting = Counting.FROM_JOB) -> None:
         """Before a later pass of a script that counts from 0, warn if a restart would guess differently."""
-        if not self._has_warned and has_counter():
+        if not (self._has_warned or self._is_seen) and has_counter():
             self._assume(HAS_COUNTER, ASSUMPTIONS[assumed])
 
     def on_resume(self, step: int) -> None:
         """Warn before the first pass of a resumed loop, because a local step counter leaves no evidence."""
-        if not _is_bounded_by_job(*_epoch_loop()):
+        if not _follows_job():
             reason = f"The job is at step {step}, which a local counter misses; use manager.current_step()"
             self._assume(reason, ASSUMPTIONS[Counting.FROM_ZERO])
 
     def on_irregular_passes(self) -> None:
-        if not (self._has_warned or _is_bounded_by_job(*_epoch_loop())):
+        if not (self._has_warned or _follows_job()):
             self._assume(
                 "The script leaves the loader before the end of an epoch, or takes batches with next()",
                 "the script keeps track of the steps that it has already trained",
@@ -185,41 +182,23 @@ def _only_logs(getter: str) -> bool:
         case _:
             return False
     nodes = [*ast.walk(call)][1:]
-    may_store = any(
-        isinstance(each, ast.NamedExpr) or (isinstance(each, ast.Call) and each.args + each.keywords)
-        for each in nodes
-    )
-    return not may_store and any(isinstance(each, ast.Attribute) and each.attr == getter for each in nodes)
+    stores = any(isinstance(each, ast.NamedExpr) for each in nodes)
+    return not stores and any(isinstance(each, ast.Attribute) and each.attr == getter for each in nodes)
+
+
+def loop_start() -> LoopStart | None:
+    """Return the values of the script's epoch loop, if it is a single ``for`` loop over integers."""
+    (loop, *outer), names = _epoch_loops()
+    if outer or not isinstance(loop, ast.For) or _exits_at_position(loop, names):
+        return None
+    value, *operands = [_value_of(ast.unparse(each), names) for each in (loop.target, *ast.walk(loop.iter))]
+    if type(value) is not int or " - " in ast.unparse(loop.iter):  # it may count the remaining epochs
+        return None
+    return LoopStart(value, max((each for each in operands if type(each) is int), default=0))
 
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
     return any(type(each) is int and abs(each - epoch) <= 1 for each in by_path(state).values())
-
-
-def repairs_gradients(hooks: Iterable[object]) -> bool:
-    """Guess whether a method of a Trainer's module or callbacks handles non-finite gradients, and warn if so.
-
-    Such a script needs to see these gradients, so its steps must not be discarded.
-    """
-    classes = [base for each in hooks for base in type(each).__mro__]
-    own = [each for each in classes if each.__module__.partition(".")[0] not in FRAMEWORKS]
-    for method in filter(inspect.isfunction, [value for each in own for value in vars(each).values()]):
-        function = inspect.unwrap(method)
-        names = _names(function.__code__)
-        for helper in filter(inspect.isfunction, [*map(function.__globals__.get, names)]):
-            names |= _names(inspect.unwrap(helper).__code__)
-        if "grad" in names and names & NAN_FUNCTIONS:
-            _log.warning(
-                "%s tests for non-finite gradients, so ProcGuard assumes that it repairs them, and does not "
-                "exclude them. To make this explicit, pass on_nonfinite='exclude' or 'ignore'",
-                function.__qualname__,
-            )
-            return True
-    return False
-
-
-def _names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*[_names(each) for each in code.co_consts if isinstance(each, CodeType)])
 
 
 def schedule_counts_batches(length: int | None, batches: int | None, batches_per_step: int) -> bool:
@@ -274,8 +253,8 @@ def _has_own_position(loop: ast.stmt | None) -> bool:
     )
 
 
-def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:
-    """Return the innermost running loop that does not just take batches, and the variables in its scope."""
+def _epoch_loops() -> tuple[Sequence[ast.For | ast.While | None], Mapping[str, Any]]:
+    """Return the innermost running loops that do not just take batches, and the variables in their scope."""
     for statements, names in internals.script_statements():
         loops = [each for each in statements if isinstance(each, (ast.For, ast.While))]
         if loops and not _is_bounded_by_job(loops[0], names):
@@ -283,12 +262,17 @@ def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:
             takes_batches = loops[0] is running or bool(_calls(getattr(running, "test", running), "next"))
             del loops[:takes_batches]
         if loops:
-            return loops[0], names
-    return None, {}
+            return loops, names
+    return [None], {}
 
 
 def _is_bounded_by_job(loop: ast.stmt | None, names: Mapping[str, Any]) -> bool:
     return isinstance(loop, ast.While) and _compares_position(loop.test, names)
+
+
+def _follows_job() -> bool:
+    (loop, *_), names = _epoch_loops()
+    return _is_bounded_by_job(loop, names)
 
 
 def _exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> bool:
@@ -307,10 +291,14 @@ def _exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> b
 
 def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
     for operand in [test.left, *test.comparators] if isinstance(test, ast.Compare) else ():
-        first, *path = ast.unparse(operand).split(".")
-        owner = reduce(
-            lambda each, name: getattr(each, "__dict__", {}).get(name), path[:-1], names.get(first)
-        )
-        if path[-1:] == ["current_step()"] or (path[-1:] == ["epoch"] and hasattr(owner, "micro_batches")):
+        owner, _, name = ast.unparse(operand).rpartition(".")
+        if name == "current_step()" or (
+            name == "epoch" and hasattr(_value_of(owner, names), "micro_batches")
+        ):
             return True
     return False
+
+
+def _value_of(dotted_name: str, names: Mapping[str, Any]) -> Any:
+    first, *path = dotted_name.split(".")
+    return reduce(lambda each, name: getattr(each, "__dict__", {}).get(name), path, names.get(first))

@@ -46,6 +46,10 @@ class Models:
         for model in _alive(self._wrappers):
             model._finish_missed_backward()
 
+    def await_repair(self) -> bool:
+        """Return whether a framework must run the script's gradient hooks before the commit. Collective."""
+        return any(model._awaits_repair() for model in _alive(self._wrappers))
+
     def not_averaged(self, parameters: list[Any]) -> list[Any]:
         """Return the trained parameters that have a gradient, but belong to no wrapper."""
         for model in _alive(self._wrappers):

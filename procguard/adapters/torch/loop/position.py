@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import NamedTuple
 
 
 class Counting(Enum):
@@ -24,6 +25,23 @@ class Counting(Enum):
     """The script starts at the job's epoch on its own."""
     MANAGED = auto()
     """The script uses ``loader.epochs()``."""
+
+
+class LoopStart(NamedTuple):
+    """The values of the script's ``for`` loop over epochs, at its first pass in one run."""
+
+    value: int
+    """That of the loop's variable."""
+    bound: int
+    """The largest integer variable in the loop's header, or 0."""
+
+    def epochs_skipped(self, first: LoopStart, epoch: int) -> int | None:
+        """Return how many of the job's ``epoch`` epochs the loop skips, compared with the ``first`` run.
+
+        Returns None if the values do not tell. A lower bound may be the number of epochs that remain.
+        """
+        skipped = self.value - first.value
+        return skipped if 0 <= skipped <= epoch and self.bound >= first.bound else None
 
 
 class Role(Enum):

@@ -35,6 +35,7 @@ class Loop:
         data_ranks, contribution: how the loader divides the data among ranks and among replicas.
         device: the device for tensors that are passed to collectives.
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
+        script_may_repair: whether non-finite gradients fail a step only if they are there at its commit.
         recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
         batches_can_move: whether another replica would compute the same gradients from a step's batches.
         sum_at_commit: returns an array that the commit barrier sums over replicas, or None if it cannot.
@@ -48,7 +49,7 @@ class Loop:
         self.data_ranks = 1
         self.device: Any = "cpu"
         self.contribution: Contribution | None = None
-        self.has_scaler = False
+        self.has_scaler = self.script_may_repair = False
         self.recorder: Any = None
         self.batches_can_move = True
         self.sum_at_commit: Callable[[list[float]], Any] = lambda values: None

@@ -72,7 +72,7 @@ class TrainingManager(Manager):
         self._checkpoints: ManagerCheckpoints | None = None
         self._verifier: Verifier | None = None
         self._checker: GradientChecker | None = None
-        self._driver = LoopDriver(self, self._committed_step)
+        self._driver = LoopDriver(self, lambda: self._state)
         loop_of(self).sum_at_commit = self._sum_at_commit
         self.loop_state: LoopState | None = None
         self.resumed: Any = None
@@ -287,8 +287,8 @@ class TrainingManager(Manager):
                     "on_nonfinite='ignore' turns off; pass on_nonfinite='warn' or 'exclude'"
                 )
             return
-        outliers = self.has_checkpoints if outliers is None else outliers
-        if outliers or audit_every:
+        finds_outliers = self.has_checkpoints if outliers is None else outliers
+        if finds_outliers or audit_every:
             ranks = self._joined_with.group_rank, self._joined_with.group_world_size
             self._checker = GradientChecker(
                 self,
@@ -296,9 +296,11 @@ class TrainingManager(Manager):
                 self._state,
                 model,
                 ranks,
-                finds_outliers=outliers,
+                finds_outliers=finds_outliers,
+                repeats_all=bool(outliers or audit_every),
                 audit_every=audit_every,
                 may_discard=may_discard,
+                on_outlier=self._checkpoints.outliers.add if self._checkpoints else lambda step: None,
             )
 
     def batch_number(self) -> int | None:

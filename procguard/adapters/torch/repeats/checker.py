@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import hypot, inf, isfinite
 from typing import Any, NamedTuple
@@ -24,7 +25,14 @@ from procguard.adapters.torch.data.job_values import gather_bytes
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.repeats import rules
-from procguard.adapters.torch.repeats.norm_history import NormHistory, Norms, Outlier, RepeatBudget, distance
+from procguard.adapters.torch.repeats.norm_history import (
+    NormHistory,
+    Norms,
+    Outlier,
+    RepeatBudget,
+    ReportLimit,
+    distance,
+)
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
 from procguard.client.console import recovery_level
@@ -41,7 +49,6 @@ DISCARDS_MAX = 16
 """The attempts that one step may lose to this check."""
 BLAMES_MAX = 5
 """A replica exits after this many wrong results in one step, which means that it was not quarantined."""
-WARNING_INTERVAL = 100
 OVERFLOWED_NORM = 1e30
 """Stands for the norm of finite gradients whose squares exceed the range of their dtype."""
 
@@ -85,6 +92,11 @@ class _Swap(NamedTuple):
 class GradientChecker:
     """One rank's outlier check and audits.
 
+    Args:
+        repeats_all: whether to repeat outliers that data can explain. That changes a healthy job if its loop
+            counts attempts or has its own generator.
+        on_outlier: receives the step of each outlier that commits unchecked, unless it is of a usual kind.
+
     Attributes:
         wants_repeat: whether to mark the next quorum request. It is the same on all ranks of a replica.
         batch_number: replaces the Manager's own during a repeat.
@@ -99,9 +111,12 @@ class GradientChecker:
         ranks: tuple[int, int],
         *,
         finds_outliers: bool,
+        repeats_all: bool,
         audit_every: int | None,
         may_discard: bool,
+        on_outlier: Callable[[int], None],
     ) -> None:
+        self._repeats_all, self._on_outlier = repeats_all, on_outlier
         self._manager, self._report, self._loop = manager, report, loop_of(manager)
         self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
         self._rank, self._ranks = ranks
@@ -116,7 +131,7 @@ class GradientChecker:
         self._outlier: Outlier | None = None
         self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
         self._is_reproducible = True
-        self._warned_at = -WARNING_INTERVAL
+        self._reports, self._unchecked_because = ReportLimit(), ""
         self._number = self._doubtful_until = -1
         self._discards = self._blames = self._wasted = 0
         self._description = f"gradient checks with audit_every={audit_every}"
@@ -137,6 +152,7 @@ class GradientChecker:
         quorum = current.quorum if self._may_discard and not self._is_trial else None
         self._is_marked = quorum is not None and wants_repeat(quorum)
         self._is_repeat = self._is_marked and self._begin_repeat()
+        self._unchecked_because = ""
         self._loop.models.forget_norms()
         if not self._is_repeat:
             self._recorder.record()
@@ -211,9 +227,7 @@ class GradientChecker:
         elif outlier is None:
             return
         elif (obstacle := self._obstacle(outlier)) or step is None:
-            if outlier.is_extreme or self._number >= self._warned_at + WARNING_INTERVAL:
-                self._warned_at, text = self._number, self._describe(outlier)
-                _log.warning("In step %d, %s. It is not repeated, because %s", self._number, text, obstacle)
+            self._unchecked_because = obstacle
         else:
             step.outlier, self.wants_repeat = outlier, True
             # This class of error blames neither the replica nor the batch.
@@ -227,6 +241,9 @@ class GradientChecker:
         manager, recording = self._manager, self._recorder.current
         has_barrier = manager.confirms_steps or manager.num_participants() == 1
         obstacles = {
+            "unusual data can explain that; check_outliers=True would tell it from faulty hardware": not (
+                self._repeats_all or outlier.is_unexplained
+            ),
             "the script loads its own data": not recording.batches,
             "use_async_quorum, max_retries or pg rules that out": not (self._may_discard and has_barrier),
             "another replica has no gradient checks": not all(
@@ -301,6 +318,8 @@ class GradientChecker:
         step = self._step
         if committed:
             self._budget.on_commit(wasted_attempts=self._wasted)
+            if self._outlier is not None and self._unchecked_because:
+                self._report_unchecked(self._outlier)
             if self._norms:
                 self._history.add(self._norms, self._outlier)
                 self._state.gradient_norms = self._known_norms = self._history.recent()
@@ -316,6 +335,18 @@ class GradientChecker:
                     step.final_generators, step.final_buffers = generator_state(), self._recorder.buffers()
                 if self.wants_repeat:  # a stop or a heal may save the state before the repeat
                     self._recorder.rewind(step.recording)
+
+    def _report_unchecked(self, outlier: Outlier) -> None:
+        if not outlier.is_familiar:
+            self._on_outlier(self._number)
+        if (omitted := self._reports.admit(self._number, outlier)) is not None:
+            _log.warning(
+                "In step %d, %s. It is not repeated, because %s%s",
+                self._number,
+                self._describe(outlier),
+                self._unchecked_because,
+                f". Outliers since the last report: {omitted}" if omitted else "",
+            )
 
     @property
     def _is_audited(self) -> bool:
@@ -339,8 +370,8 @@ class GradientChecker:
     def _describe(self, outlier: Outlier, recording: Recording | None = None) -> str:
         samples = listed_samples((recording or self._recorder.current).samples)
         return (
-            f"the gradient norm of replica {self._manager.replica_id()} is {outlier.factor:.3g} times the "
-            f"usual one{f' (samples {samples})' if samples else ''}"
+            f"the gradient norm of replica {self._manager.replica_id()} on {socket.gethostname()} is "
+            f"{outlier.factor:.3g} times the usual one{f' (samples {samples})' if samples else ''}"
         )
 
 

@@ -1,4 +1,4 @@
-"""Decides whether one rank's gradient norms are outliers, and whether a repeat is affordable. Pure."""
+"""Decides whether one rank's gradient norms are outliers, and whether to repeat or report one. Pure."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ JUMP = 2.5
 """An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
 EXTREME, ALWAYS_EXTREME = 20.0, 100.0
 """An extreme norm exceeds the recent 90th percentile by the first factor, or if familiar, by the second."""
+UNEXPLAINED = 1e6
+"""No data explains a norm of this many times the usual one."""
 NEGLIGIBLE = 1e-4
 """Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
 FAMILIAR_SHAPE, FAMILIAR_SIZE = 0.15, 2.0
 """How far an outlier's distribution over the tensors, and its size, may be from those of a committed one."""
 REPEAT_SHARE, CREDIT_MAX = 0.01, 5.0
+REPORT_INTERVAL, REPORT_GROWTH = 100, 10.0
 
 Norms = Sequence[float]
 """The norm of each parameter's gradient, or 0 if the parameter has none."""
@@ -32,6 +35,7 @@ class Outlier(NamedTuple):
     is_extreme: bool = False
     is_familiar: bool = False
     """Whether it resembles an earlier outlier. Heavy-tailed data has a few kinds, which recur."""
+    is_unexplained: bool = False
 
 
 class NormHistory:
@@ -68,7 +72,9 @@ class NormHistory:
         # With the maximum instead of a percentile, one unusual batch would hide the errors after it.
         factor, high = total / usual, sorted(self._totals)[9 * (len(self._totals) - 1) // 10]
         if total > ALWAYS_EXTREME * high or (total > EXTREME * high and not self._is_familiar(norms, factor)):
-            return Outlier(factor, is_extreme=True)
+            return Outlier(
+                factor, is_extreme=True, is_unexplained=total >= UNEXPLAINED * max(usual, self._floor)
+            )
         # A small tensor may vary widely, so the unusual tensors together must make up a usual gradient.
         last = list(map(min, self._rows[-1], self._rows[-2]))
         jumps = [(index, norm) for index, norm in enumerate(norms) if norm > JUMP * last[index]]
@@ -110,6 +116,21 @@ class RepeatBudget:
     def allows(self, outlier: Outlier) -> bool:
         """Familiar outliers only get credit that would otherwise expire."""
         return outlier.is_extreme or self._credit >= (CREDIT_MAX if outlier.is_familiar else 1)
+
+
+class ReportLimit:
+    """Allows one report per ``REPORT_INTERVAL`` steps, and earlier ones for much larger outliers."""
+
+    def __init__(self) -> None:
+        self._step, self._factor, self._omitted = -REPORT_INTERVAL, 0.0, 0
+
+    def admit(self, step: int, outlier: Outlier) -> int | None:
+        """Return how many outliers were omitted since the last report, or None to omit this one."""
+        if step < self._step + REPORT_INTERVAL and outlier.factor < REPORT_GROWTH * self._factor:
+            self._omitted += 1
+            return None
+        omitted, self._step, self._factor, self._omitted = self._omitted, step, outlier.factor, 0
+        return omitted
 
 
 def _shape(norms: Norms) -> Norms:

@@ -24,7 +24,7 @@ from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_worke
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.loop.guesses import repairs_gradients
+from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.setup.options import DEFAULT_TIMEOUT, SetupOptions
@@ -44,7 +44,7 @@ class ReplicaBuilder:
 
     def __init__(self, arguments: dict[str, Any]) -> None:
         self.options = SetupOptions.parse(arguments)
-        self._may_guess_nonfinite = "on_nonfinite" not in arguments
+        self._has_nonfinite_policy = "on_nonfinite" in arguments
         self.rank, self.ranks = 0, 1
         self.parallelism = Parallelism(0, 1)
         self._saved: ManagerState | None = None
@@ -69,17 +69,10 @@ class ReplicaBuilder:
         self.parallelism = Parallelism(*actual)  # a framework may load data before it has the model
 
     def join(
-        self,
-        device: torch.device,
-        load: Any,
-        save: Any,
-        replica_local_keys: Sequence[str],
-        hooks: Sequence[object] = (),
+        self, device: torch.device, load: Any, save: Any, replica_local_keys: Sequence[str]
     ) -> TrainingManager:
-        """State checks ignore ``replica_local_keys``. ``hooks`` are the objects that a framework calls."""
+        """State checks ignore ``replica_local_keys``."""
         arguments = self.options.manager_arguments()
-        if self._may_guess_nonfinite and repairs_gradients(hooks):
-            arguments["on_nonfinite"] = "ignore"
         arguments.update(rank=self.rank, world_size=self.ranks)
         if not arguments.get("pg"):
             arguments["pg"] = ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()
@@ -91,6 +84,7 @@ class ReplicaBuilder:
             arguments["lighthouse_addr"] = arguments.get("lighthouse_addr") or str(settings.lighthouse)
         manager = TrainingManager(load_state_dict=load, state_dict=save, **arguments)
         manager.exclude_from_state_check(replica_local_keys)
+        loop_of(manager).script_may_repair = not (self._has_nonfinite_policy or settings.on_nonfinite)
         return manager
 
     def detect_parallelism(self, model: nn.Module) -> Parallelism:

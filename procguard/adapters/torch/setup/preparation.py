@@ -108,7 +108,8 @@ def prepare(
         snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2. Setting
             ``snapshot_every`` raises the default to 3, to keep snapshots on schedule during disk writes.
         check_outliers: compute a step again if its gradients are unusually large, to tell faulty hardware
-            from unusual data. Default: True with ``checkpoint_dir``.
+            from unusual data. By default, a job with ``checkpoint_dir`` reports such steps, and repeats only
+            those with a million times the usual norm.
         audit_every: compute one step in this many twice, and compare the gradients. Default: never.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a

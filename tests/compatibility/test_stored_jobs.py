@@ -1,0 +1,62 @@
+"""The checkpoints, leases and incident logs that a release's job has left in a directory or a bucket."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+
+import pytest
+from click.testing import CliRunner
+
+from procguard.admin.lease import read_lease
+from procguard.main import main
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import format_of
+from procguard.snapshots.storage.locations import locate, storage_at
+from tests.compatibility.release import HERE, RECORDS
+from tests.harness.job import PROCGUARD_RUN
+from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
+
+pytestmark = pytest.mark.parametrize("release", [path.parent.name for path in RECORDS.glob("*/jobs.tar.xz")])
+
+
+@pytest.fixture
+def released_report(release, place, tmp_path):  # noqa: F811
+    """Copy the stored job to ``place``, and return its report as the release printed it."""
+    subprocess.run(["tar", "xJf", RECORDS / release / "jobs.tar.xz", "-C", tmp_path], check=True)
+    source = tmp_path / ("bucket" if "://" in place else "directory")
+    for path in filter(lambda each: each.is_file(), source.rglob("*")):
+        storage_at(locate(place)).put(str(path.relative_to(source)), path.read_bytes())
+    return json.loads(source.with_suffix(".json").read_text())
+
+
+def printed(*words):
+    result = CliRunner().invoke(main, [*words, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_everything_opens(released_report, place):  # noqa: F811
+    assert printed("checkpoints", "verify", place)["ok"]
+    assert printed("checkpoints", "list", place)["finished"] is False
+    directory = CheckpointDirectory(locate(place))
+    assert format_of(directory.read(directory.steps()[0])[0]) == (1 if "://" in place else 2)
+    lease = read_lease(locate(place))
+    assert lease.is_released and lease.address and lease.outcome.outcome.name == "STOPPED"
+    assert released_report["failures"] == 1
+    assert printed("report", place).items() >= (released_report | {"directory": place}).items()
+
+
+@pytest.mark.slow
+def test_the_job_continues_to_the_weights_of_plain_pytorch(released_report, place, job):  # noqa: F811
+    pytest.importorskip("torch")
+    from tests.compatibility import stored_job
+
+    launcher = job.spawn(*PROCGUARD_RUN, "--replicas=1", f"--checkpoint-dir={place}", HERE / "stored_job.py")
+    model, optimizer = stored_job.build()
+    for step in range(stored_job.STEPS):
+        stored_job.train_step(model, optimizer, step)
+    assert f"weights {model[1].weight.tolist()}" in launcher.finish()
+    report = printed("report", place)
+    assert report["launches"][1]["first_step"] == released_report["step"] > stored_job.STOP_STEP
+    assert (report["step"], report["failures"]) == (stored_job.STEPS, 1)

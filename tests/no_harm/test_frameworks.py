@@ -1,0 +1,59 @@
+"""Fault-free scripts give their framework's own result with default settings."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+pytest.importorskip("accelerate")
+pytest.importorskip("lightning")
+pytest.importorskip("transformers")
+
+from accelerate.state import AcceleratorState, GradientState
+
+from tests.compatibility.release import LATEST, REPOSITORY, SECOND_LATEST, unpack
+from tests.no_harm import frameworks, habits, loops
+from tests.no_harm.gate import assert_unchanged, printed_results, result_of
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by the frameworks
+SCRIPTS = [frameworks.with_accelerate, frameworks.with_lightning, frameworks.with_transformers]
+
+
+@pytest.fixture(autouse=True)
+def reset_accelerate():
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+
+
+@pytest.mark.parametrize("habit", habits.HABITS)
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_habit_changes_nothing(script, habit, tmp_path):
+    assert_unchanged(script, habit, tmp_path)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("release", [SECOND_LATEST, LATEST])
+def test_dropout_has_the_masks_of_the_last_releases(release, job, tmp_path):
+    """The manual states this difference: ProcGuard's loader leaves the global generator alone."""
+    scripts = [loops.prepare_with_epochs, *SCRIPTS]
+    names = [f"{each.__module__.rpartition('.')[2]}.{each.__name__}" for each in scripts]
+    path = f"{unpack(release, tmp_path)}:{REPOSITORY}"
+    released = job.spawn(sys.executable, "-m", "tests.no_harm.gate", "Dropout", *names, PYTHONPATH=path)
+    results = [result_of(each, habits.Dropout, tmp_path / each.__name__) for each in scripts]
+    assert results == printed_results(released)
+
+
+@pytest.mark.parametrize("script", SCRIPTS[1:])
+def test_hooks_that_only_look_at_a_transient_nan_do_not_let_it_reach_the_weights(script, tmp_path):
+    class TransientNan(habits.Usual):
+        def loss(self, model, inputs, targets):
+            return super().loss(model, inputs, targets) * (float("nan") if self.calls == 5 else 1)
+
+        def before_update(self):
+            print(sum(int((~each.grad.isfinite()).sum()) for each in self.network.parameters()))
+
+    expected = result_of(script, habits.Usual, None)
+    expected["forward passes"] += 1
+    assert result_of(script, TransientNan, tmp_path) == expected
