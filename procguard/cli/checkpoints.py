@@ -94,6 +94,7 @@ def export(
 
     Shards are merged, and the keys are those of the model without DDP and torch.compile.
     """
+    output = output.expanduser()
     if os.path.lexists(output) and not (force and output.is_file()):
         raise UsageError(f"{str(output)!r} exists; choose another name, or pass --force to replace a file")
     if not output.parent.is_dir():

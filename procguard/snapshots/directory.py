@@ -44,6 +44,8 @@ from procguard.system.decoding import resolved
 
 MANIFEST = "manifest.json"
 MANIFEST_BYTES_MAX = 16 << 20
+DCP_FILE_BYTES_MAX = 16 << 30
+"""Far above the 1 GB that the metadata of a 70B model has with 1,024 ranks."""
 """The manifest has about 20 bytes per rank."""
 _PIECE_BYTES = 1 << 20
 _ARCHIVE_BYTES = 2048
@@ -182,6 +184,8 @@ class CheckpointDirectory:
         checksums = self._manifest(place).files
         for name in checksums.keys() & {dcp_files.NON_TENSOR_FILE, dcp_files.METADATA}:
             with self.open(place, name) as read:
+                if read(memoryview(bytearray(1)), DCP_FILE_BYTES_MAX):
+                    raise Damaged(f"{name} is larger than {DCP_FILE_BYTES_MAX >> 30} GiB")
                 _verify(name, _pieces(read), checksums[name])
 
     def published_at(self, step: int) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -219,6 +220,14 @@ def test_samples_show_a_wait_for_a_child_and_one_long_computation(code, activity
         until(lambda: sample() is activity)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("task", "is_waiting"), [("time.sleep, (1000,)", True), ("os._exit, (1,)", False)])
+def test_a_pool_is_no_reason_to_wait_once_its_worker_has_died(task, is_waiting, tmp_path):
+    code = f"import multiprocessing, os\npool = multiprocessing.Pool(1)\npool.apply_async({task}).get()"
+    with sampled(code, tmp_path) as sample:
+        until(lambda: all((sample() is Activity.CHILD_PROCESS) == is_waiting for _ in range(20)))
+
+
 @contextmanager
 def sampled(code, directory):
     """Run the code as a worker, and yield a function that returns its position."""
@@ -231,8 +240,9 @@ def sampled(code, directory):
         assert positions(hook, [0]) is None
         options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": directory}
         variables = os.environ | hook.environment(0, os.environ, "")
-        worker = stack.enter_context(subprocess.Popen([sys.executable, "train.py"], env=variables, **options))
-        stack.callback(worker.kill)
+        options |= {"env": variables, "start_new_session": True}
+        worker = stack.enter_context(subprocess.Popen([sys.executable, "train.py"], **options))
+        stack.callback(os.killpg, worker.pid, signal.SIGKILL)
         worker.stdout.readline()
         yield lambda: positions(hook, [0])[worker.pid]
 

@@ -101,9 +101,10 @@ def test_the_end_of_a_job_is_unknown_if_its_release_did_not_record_it(tmp_path):
     assert json.loads(run("list", tmp_path, "--json").stdout)["finished"] is None
 
 
-def test_a_huge_index_is_rejected_by_its_size(tmp_path):
-    os.truncate(save(tmp_path, 1).dir_of(1) / "procguard-0.json", 20 << 30)
-    assert "larger than 2 GiB" in run("verify", tmp_path, code=1).stdout
+@pytest.mark.parametrize(("name", "limit"), [("procguard-0.json", 2), (".metadata", 16)])
+def test_a_huge_index_is_rejected_by_its_size(tmp_path, name, limit):
+    os.truncate(save(tmp_path, 1).dir_of(1) / name, 20 << 30)
+    assert f"larger than {limit} GiB" in run("verify", tmp_path, code=1).stdout
 
 
 def test_weights_that_become_nan_are_reported_once_and_listed(tmp_path, monkeypatch, caplog):

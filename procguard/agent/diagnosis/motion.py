@@ -16,7 +16,9 @@ from procguard.system import proc
 
 _SLEEPS = re.compile(rb"^State:\s+S.*^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE | re.DOTALL)
 _PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/futures/|/joblib/")
+_WAITS_FOR_RESULT = re.compile(r"/multiprocessing/(pool|queues)\.py")
 _WAITS_IN_KERNEL = re.compile(r"do_wait|pipe_(read|wait)")
+_WAITS_FOR_TASK = re.compile(rb"futex|pipe_(read|wait)")
 CPU_SAMPLE_S, BUSY_FRACTION = 0.1, 0.25
 
 
@@ -71,7 +73,17 @@ def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
     wchan = (proc.read_entry(f"{pid}/wchan") or b"").decode()
     if not (_WAITS_IN_KERNEL.search(wchan) or any(map(_PROCESS_LIBRARIES.search, files))):
         return False
-    return any(proc.state_of(child) in "RSD" and not _is_own(child) for child in proc.children_of(pid) or ())
+    children = [
+        each for each in proc.children_of(pid) or () if proc.state_of(each) in "RSD" and not _is_own(each)
+    ]
+    if any(map(_WAITS_FOR_RESULT.search, files)):  # a pool whose worker has died waits for idle ones
+        return not all(map(_is_idle, children))
+    return bool(children)
+
+
+def _is_idle(pid: int) -> bool:
+    places = (proc.read_entry(f"{pid}/task/{thread}/wchan") or b"" for thread in proc.threads_of(pid))
+    return all(map(_WAITS_FOR_TASK.search, places))
 
 
 def _is_own(pid: int) -> bool:

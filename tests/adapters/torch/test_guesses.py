@@ -189,6 +189,25 @@ def counts_the_remaining_epochs(manager, loader, train):
         assert [train(batch) for batch in loader]
 
 
+def has_phases(manager, loader, train):
+    assert loader.epoch < EPOCHS
+    for _, _epoch in enumerate(range(EPOCHS)):
+        for phase in ["train", "validate"]:
+            for batch in loader if phase == "train" else ():
+                train(batch)
+
+
+def continues_in_a_comprehension(manager, loader, train):
+    def train_epoch():
+        for batch in loader:
+            train(batch)
+        return True
+
+    for _seed in range(1):
+        trained = [train_epoch() for _ in range(loader.epoch, EPOCHS)]
+    assert trained
+
+
 def logs_before_range(manager, loader, train):
     log = logging.getLogger(__name__)
     log.info("epoch %d", loader.epoch)
@@ -240,6 +259,7 @@ def warnings(caplog):
         *[(each, 1) for each in (checks_epoch_last, checks_step_last, checks_own_epoch_last)],
         *[(each, 0) for each in (starts_at_the_step, registers_its_epoch, stores_before_range)],
         *[(each, 0) for each in (counts_from_one, counts_from_one_at_the_epoch, counts_the_remaining_epochs)],
+        *[(has_phases, 0), (continues_in_a_comprehension, 1)],
         *[(each, 1) for each in (restarts_its_iterator, prints_more_before_range, subtracts_the_epoch)],
     ],
 )

@@ -187,14 +187,25 @@ def _only_logs(getter: str) -> bool:
 
 
 def loop_start() -> LoopStart | None:
-    """Return the values of the script's epoch loop, if it is a single ``for`` loop over integers."""
-    (loop, *outer), names = _epoch_loops()
-    if outer or not isinstance(loop, ast.For) or _exits_at_position(loop, names):
-        return None
-    value, *operands = [_value_of(ast.unparse(each), names) for each in (loop.target, *ast.walk(loop.iter))]
-    if type(value) is not int or " - " in ast.unparse(loop.iter):  # it may count the remaining epochs
-        return None
-    return LoopStart(value, max((each for each in operands if type(each) is int), default=0))
+    """Return the values of the script's epoch loops, if all are ``for`` loops over integers or literals."""
+    (loops, names), values = _epoch_loops(), []
+    for loop in loops:
+        if not isinstance(loop, ast.For) or _exits_at_position(loop, names) or _hides_loop(loop):
+            return None
+        target = loop.target.elts[-1] if isinstance(loop.target, ast.Tuple) else loop.target
+        value, *operands = [_value_of(ast.unparse(each), names) for each in (target, *ast.walk(loop.iter))]
+        if type(value) is int and " - " not in ast.unparse(loop.iter):  # it may count the remaining epochs
+            values.append((value, max((each for each in operands if type(each) is int), default=0)))
+        elif not isinstance(loop.iter, (ast.List, ast.Tuple)):
+            return None
+    return LoopStart(*map(sum, zip(*values, strict=True))) if values else None
+
+
+def _hides_loop(loop: ast.For) -> bool:
+    """Return whether the loop over epochs may be on the running line, where it looks like one over batches."""
+    running = next(each[0] for each, _ in internals.script_statements() if loop in each)
+    is_one_line = isinstance(running, ast.For) and running.body[0].lineno == running.lineno
+    return is_one_line or isinstance(getattr(running, "value", None), ast.ListComp)
 
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
