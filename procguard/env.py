@@ -222,6 +222,8 @@ MIRRORS = Variable("PROCGUARD_MIRRORS", parse_flag)
 """Whether a job that is sharded across nodes copies each node's snapshots to another node."""
 DIRECTORY_REPORT = Variable("PROCGUARD_DIRECTORY_REPORT", parse_path)
 """The file to which a launcher writes the checkpoint directory that its trainers use."""
+PREPARED_SUFFIX = ".prepared"
+"""The departure file with this suffix tells the launcher that ``auto_prepare`` has found a trainer."""
 CHECKPOINT_DIR = Variable("PROCGUARD_CHECKPOINT_DIR", str)
 LAUNCH_DIRECTORY = Variable("PROCGUARD_LAUNCH_DIRECTORY", str)
 """The temporary directory of the ``procguard-run`` command that started this process."""
@@ -291,6 +293,10 @@ class TrainerSettings:
     """A node-local file with the current address of a lighthouse that can move to another node."""
     job_key: str | None = _variable("PROCGUARD_JOB_KEY", str)
     """An opaque string that is identical on all nodes of one job, and differs between jobs."""
+    is_elastic: bool | None = _variable("PROCGUARD_ELASTIC", parse_flag)
+    """Whether the number of nodes may change while the job runs."""
+    seed_micro_batches: bool | None = _variable("PROCGUARD_SEED_MICRO_BATCHES", parse_flag)
+    """The default of that option in ``auto_prepare``."""
 
     @property
     def group(self) -> str:

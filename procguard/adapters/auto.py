@@ -1,20 +1,23 @@
 """``auto_prepare``: makes the Transformers and Lightning trainers of an unchanged script fault tolerant.
 
-This module imports no framework. It patches a framework's ``Trainer`` once the script has imported it, and
-loads the integration when the script creates a trainer.
+This module imports no framework. It patches a framework's ``Trainer`` once the script has imported it. A job
+with replicas then gets ProcGuard's trainer or strategy, and any other job gets an observer.
 """
 
 from __future__ import annotations
 
 import atexit
+import importlib
 import logging
 import os
 import sys
 import weakref
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from procguard.env import TrainerSettings
+from procguard.adapters.observers.choice import ObserverChoice
+from procguard.env import PREPARED_SUFFIX, TrainerSettings
 from procguard.errors import UsageError
 from procguard.system.after_import import after_import
 from procguard.system.logs import once_per_console
@@ -29,8 +32,11 @@ def auto_prepare(**options: Any) -> None:
     """Make every Transformers and Lightning ``Trainer`` that is created from now on fault tolerant.
 
     This is what ``procguard-run --auto-prepare`` does. It covers subclasses, such as TRL's, and
-    ``LightningCLI``. The global batch is fixed at the size that it has under ``torchrun`` with the same total
-    number of ranks. A trainer that already uses ProcGuard is left as it is.
+    ``LightningCLI``. A trainer that already uses ProcGuard is left as it is.
+
+    Without replicas, training runs as it does under ``torchrun``, and ProcGuard only adds snapshots and an
+    exact resume. With replicas, or with an option that ``Checkpointer`` lacks, a ``Manager`` runs each step.
+    The global batch is then fixed at the size that it has under ``torchrun`` with as many ranks.
 
     Example::
 
@@ -42,7 +48,9 @@ def auto_prepare(**options: Any) -> None:
             ``min_replica_size``, for both frameworks. Another call replaces them.
     """
     _patches.install()
-    _patches.options, _patches.finished = options, None
+    if TrainerSettings.read().seed_micro_batches:
+        options.setdefault("seed_micro_batches", True)
+    _patches.options, _patches.finished, _patches.observer = options, None, ObserverChoice(options)
 
 
 class _Patches:
@@ -51,6 +59,7 @@ class _Patches:
         """The patches have no effect while this is None."""
         self.finished: weakref.ref[Any] | None = None
         """The trainer that has completed a training with these options."""
+        self.observer = ObserverChoice({})
         self._prepared = weakref.WeakValueDictionary[int, Any]()
         self._is_installed = self._has_found_trainer = False
 
@@ -59,14 +68,16 @@ class _Patches:
             self._is_installed = True
             after_import("transformers.trainer", self._patch_transformers)
             after_import("lightning.pytorch.trainer.trainer", self._patch_lightning)
-            after_import("pytorch_lightning.trainer.trainer", self._reject_pytorch_lightning)
+            after_import("pytorch_lightning.trainer.trainer", self._patch_pytorch_lightning)
             atexit.register(self._warn_if_unused)
 
     def _patch_transformers(self, module: Any) -> None:
         # Choose the class before any ``__init__`` runs, so that a subclass is constructed as usual.
         def create(cls: type, *args: Any, **kwargs: Any) -> Any:
             original = cls
-            if self.options is not None:
+            if self._observes():
+                self._report("")
+            elif self.options is not None:
                 from procguard.adapters.transformers.mixing import fault_tolerant_class
 
                 cls = fault_tolerant_class(cls, self.options)
@@ -79,14 +90,17 @@ class _Patches:
         # ``inspect.signature(Trainer)`` reads ``__new__``, and must still show the constructor's arguments.
         create.__wrapped__ = module.Trainer.__init__  # type: ignore[attr-defined]
         module.Trainer.__new__ = staticmethod(create)
-        module.Trainer.train = self._once_per_directory(module.Trainer.train, can_continue=False)
+        train = self._observed(module.Trainer.train, "for_transformers")
+        module.Trainer.train = self._once_per_directory(train, can_continue=False)
 
     def _patch_lightning(self, module: Any) -> None:
         original = module.Trainer.__init__
 
         @wraps(original)  # LightningCLI derives its options from the signature
         def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
-            if self.options is not None:
+            if self._observes():
+                self._report("")
+            elif self.options is not None:
                 from procguard.adapters.lightning.auto import replaced_arguments
 
                 replaced = replaced_arguments(kwargs, self.options)
@@ -98,6 +112,23 @@ class _Patches:
 
         module.Trainer.__init__ = initialize
         module.Trainer.fit = self._once_per_directory(module.Trainer.fit, can_continue=True)
+        module.Trainer._run = self._observed(module.Trainer._run, "for_lightning")
+
+    def _observes(self) -> bool:
+        return self.options is not None and self.observer.is_chosen
+
+    def _observed(self, original: Any, observer: str) -> Any:
+        @wraps(original)
+        def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._observes():
+                module = importlib.import_module(f"procguard.adapters.observers.{observer}")
+                if module.is_training(trainer, *args, **kwargs):
+                    with self.observer.next_training() as options:
+                        if options is not None:
+                            return module.observe(original, trainer, options, *args, **kwargs)
+            return original(trainer, *args, **kwargs)
+
+        return train
 
     def _once_per_directory(self, original: Any, *, can_continue: bool) -> Any:
         """``can_continue`` means that a second call on the same trainer continues its training."""
@@ -118,22 +149,27 @@ class _Patches:
 
         return train
 
-    def _reject_pytorch_lightning(self, module: Any) -> None:
+    def _patch_pytorch_lightning(self, module: Any) -> None:
         original = module.Trainer.fit
 
         @wraps(original)
         def fit(*args: Any, **kwargs: Any) -> None:
-            if self.options is not None:
+            if self.options is not None and not self._observes():
                 raise UsageError(
-                    "auto-prepare does not support pytorch_lightning.Trainer; import lightning.pytorch "
-                    "instead of pytorch_lightning, which has the same API (pip install lightning)"
+                    "auto-prepare supports pytorch_lightning.Trainer only without replicas; remove "
+                    "--replicas, or import lightning.pytorch, which has the same API (pip install lightning)"
                 )
+            self._report("")
             original(*args, **kwargs)
 
         module.Trainer.fit = fit
+        module.Trainer._run = self._observed(module.Trainer._run, "for_lightning")
 
     def _report(self, change: str) -> None:
         self._has_found_trainer = True
+        if (departure := TrainerSettings.read().departure_file) is not None:
+            with suppress(OSError):
+                departure.with_suffix(PREPARED_SUFFIX).touch()
         if change and _is_first_rank():
             has_peers = (TrainerSettings.read().num_replica_groups or 1) > 1
             scope = ". The script's own collectives cover one replica" * has_peers
@@ -141,11 +177,13 @@ class _Patches:
 
     def _warn_if_unused(self) -> None:
         has_crashed = hasattr(sys, "last_value")
+        if self.options is not None and not has_crashed:
+            self.observer.check_at_exit()
         if self.options is not None and not (self._has_found_trainer or has_crashed) and _is_first_rank():
             _log.warning(
                 "ProcGuard auto-prepare found nothing to prepare: this process created no Transformers or "
-                "Lightning Trainer. For a training loop of your own, call prepare() instead of using "
-                "--auto-prepare"
+                "Lightning Trainer. For a training loop of your own, use Checkpointer or call prepare() "
+                "instead of using --auto-prepare"
             )
 
 

@@ -426,7 +426,7 @@ class LocalElasticAgent:
         """Return why stopping workers that only seem to hang could fail the job, or an empty string."""
         if self._supervisor.has_job_ended:
             return "the job has ended"
-        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts
+        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts or self._lacks_snapshot()
         if is_at_limit or not self._supervisor.has_restart_left(has_stepped=has_stepped):
             return "--max-restarts allows no further restart"
         if not self._options.diagnosis_enabled:
@@ -434,6 +434,12 @@ class LocalElasticAgent:
         if isinstance(self._rendezvous, TorchRendezvous) and len(self._state.round.nodes) > 1:
             return "this --rdzv-backend does not report the progress of other nodes"
         return ""
+
+    def _lacks_snapshot(self) -> bool:
+        """Return whether a restart that the user did not ask for would train from the beginning."""
+        if not self._supervisor.restarts_need_snapshot or self._state.round.number > 1:
+            return False
+        return not self._runner.snapshots.has_saved(has_stepped=self._step_watch.last_step is not None)
 
     def _step(self, event: core.Event) -> None:
         ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))
@@ -465,6 +471,8 @@ class LocalElasticAgent:
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
+            case core.ReportFailure() if self._lacks_snapshot():
+                self._inbox.put(core.FailureReported(may_restart=False))
             case core.ReportFailure():
                 self._calls.report_failure(effect.text)
             case core.Leave():

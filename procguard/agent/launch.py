@@ -122,6 +122,8 @@ class elastic_launch:
         with ExitStack() as stack:
             if job.checkpoint_dir:
                 stack.enter_context(set_variable(CHECKPOINT_DIR_VARIABLE, job.checkpoint_dir))
+            if config.min_nodes != config.max_nodes:
+                stack.enter_context(set_variable("PROCGUARD_ELASTIC", "1"))
             with report_healthy(os.environ):
                 plan, rendezvous = choose_plan(job, os.environ), None
                 if plan.mode is Mode.TORCH:

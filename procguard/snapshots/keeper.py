@@ -114,6 +114,11 @@ class SnapshotKeeper:
         self._path = path
         threading.Thread(target=self._accept, args=(server,), name="procguard-snapshots", daemon=True).start()
 
+    def has_saved(self, *, has_stepped: bool) -> bool:
+        """Return whether a restart would resume. After a step, the state may be on disk instead."""
+        with self._lock:
+            return any(has_stepped or snapshots_in(slots) for slots in self._slots.values() if slots)
+
     def before_workers_stop(self, *, is_final: bool) -> None:
         """Call before signaling the trainers. ``is_final`` means that they will not be restarted."""
         if is_final:

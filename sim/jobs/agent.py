@@ -14,8 +14,7 @@ from typing import Any, cast
 
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Outcome, OutcomeKind
-from procguard.agent.replicas.budget import RestartBudget
-from procguard.agent.replicas.job import MAX_RESTARTS, UNLIMITED_RESTARTS
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
 from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.round_calls import RoundCalls

@@ -19,6 +19,7 @@ from procguard.adapters.lightning.strategy import ProcGuardStrategy
 from procguard.adapters.lightning.unsupported_options import reject_unsupported_options
 from procguard.adapters.torch import ElasticLoader
 from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
+from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
@@ -91,6 +92,7 @@ class DDPLikeStrategy(ProcGuardStrategy):
         ranks, seed = replicas * replica.parallelism.data_ranks, int(os.environ.get("PL_GLOBAL_SEED", "0"))
         if isinstance(dataloader, DataLoader) and not isinstance(dataloader.dataset, IterableDataset):
             shuffles = self._adds_sampler and (self._is_ddp or ranks > 1)
+            dataloader = with_rank_batches(dataloader, replica.parallelism.data_ranks)
             batches = DDPBatches(dataloader, ranks, accumulation, limit, seed if shuffles else None)
             self._ddp_batches, batch_size = batches, batches.batch_size
             copied = (*COPIED_LOADER_OPTIONS, "persistent_workers")

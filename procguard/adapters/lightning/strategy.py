@@ -44,6 +44,7 @@ from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
 from procguard.adapters.torch.trainers.checkpoint_directory import resume
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
 from procguard.adapters.torch.trainers.evaluation import evaluation
+from procguard.adapters.torch.trainers.own_collectives import OwnCollectives
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.client.membership.lone_membership import is_alone
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
@@ -125,6 +126,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         """During a retry, replaces the batch that Lightning passes to ``training_step``."""
         self._is_retrying = False
         self._has_healed = False
+        self._collectives = OwnCollectives("all_gather")
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._logged_replicas = 0
         self._timers = SharedTimers()
@@ -327,7 +329,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         if self._retry_batch is not None:
             args = (self._retry_batch, *args[1:])
         self._log_replicas()
-        return super().training_step(*args, **kwargs)
+        with self._collectives.watching(self.lightning_module, has_peers=self.manager.has_peers):
+            return super().training_step(*args, **kwargs)
 
     def _log_replicas(self) -> None:
         """Log the number of replicas, but only when it changes or the loggers are about to write.
@@ -420,15 +423,6 @@ class ProcGuardStrategy(ReplicaStrategy):
                     f"{component} monitors {each.monitor!r}, a training metric that differs between "
                     "replicas. Monitor a metric that validation_step logs"
                 )
-
-    def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
-        """Gather from the ranks of this replica only. Each replica evaluates the full dataset on its own."""
-        if self._manager is not None and self._trainer.training:
-            raise UsageError(
-                "all_gather is not supported during training because replicas exchange only gradients. Use "
-                "the local batch, and increase batch_size if necessary"
-            )
-        return super().all_gather(tensor, *args, **kwargs)
 
     def _retry_step(self, optimizer: Any) -> Any:
         """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""

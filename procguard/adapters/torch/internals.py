@@ -184,6 +184,14 @@ def is_called_by_script(function: str) -> bool:
     return not _is_own(frame)
 
 
+def first_caller_outside(prefixes: tuple[str, ...]) -> tuple[str, str]:
+    """Return the module, and the file and line, of the innermost caller that is in none of these modules."""
+    for frame in _frames():
+        if not (module := str(frame.f_globals.get("__name__"))).startswith((__name__, *prefixes)):
+            return module, f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    return "", "The script"
+
+
 def script_statements() -> Iterator[tuple[list[ast.stmt], Mapping[str, Any]]]:
     """For each outside caller, yield its running statements, if it has source, and its variables."""
     for frame in filterfalse(_is_own, _frames()):

@@ -183,7 +183,13 @@ class BaseTrainer(Trainer):
             if is_being_written or self._writer.is_true_on_all_ranks(best.exists()):
                 self.state.best_model_checkpoint = str(best)
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
-        self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
+        if self._writer.is_true_on_all_ranks(not self._totals.has_own_directory):
+            self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
+            return
+        # This replica will look for the best model in its own directory, where no other replica writes.
+        self._writer.requested.add(str(checkpoint_path))
+        with self.manager.pause_progress("checkpoint"):
+            self._write(model, trial, checkpoint_path)
 
     def _write(self, model: Any, trial: Any, checkpoint_path: Path) -> None:
         best, is_first_rank = self.state.best_model_checkpoint, self._replica.rank == 0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import zlib
 from typing import Any
 
 import torch
@@ -15,12 +17,14 @@ class JobTotals:
     Attributes:
         flops: The FLOP count, summed across replicas but not across the ranks within a replica. Trainer
             computes the sum across ranks itself.
+        has_own_directory: Whether a replica has had another ``output_dir``, such as one with a timestamp.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._step_counts: Any = None
-        self.flops = 0.0
+        self.flops, self.has_own_directory = 0.0, False
+        self._directory_hash = zlib.crc32(os.fsencode(trainer.args.output_dir)) % (1 << 16)
         self._missed_loss_totals = 0.0, 0
         """``(loss sum, step count)`` for the steps that the job ran without this process."""
 
@@ -49,7 +53,7 @@ class JobTotals:
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
-        own = [tokens, flops] if contributes else [0.0, 0.0]
+        own = [tokens, flops, self._directory_hash, 1.0] if contributes else [0.0] * 4
         manager = trainer.manager
         self._step_counts = loop_of(manager).sum_at_commit(own)
         if self._step_counts is None:
@@ -58,6 +62,7 @@ class JobTotals:
 
     def commit_step(self) -> None:
         assert self._step_counts is not None
-        tokens, flops = self._step_counts.tolist()
+        tokens, flops, hashes, replicas = self._step_counts.tolist()
+        self.has_own_directory |= round(hashes) != round(replicas) * self._directory_hash
         self._trainer.state.num_input_tokens_seen += int(tokens)
         self.flops += flops

@@ -23,8 +23,9 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
 from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume, resume_from
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.torch.trainers.evaluation import evaluation
+from procguard.adapters.torch.trainers.own_collectives import OwnCollectives
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.adapters.transformers.callback_state import CallbackState, is_out_of_patience
 from procguard.adapters.transformers.epochs import DeferredEpochStop, Epochs
@@ -46,7 +47,7 @@ from procguard.adapters.transformers.libraries import (
 from procguard.adapters.transformers.loss_scale import scaled_loss
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
-from procguard.adapters.transformers.weights import Weights
+from procguard.adapters.transformers.weights import Weights, replacing_files
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.client.writer_election import WriterElection
 from procguard.errors import UsageError
@@ -97,6 +98,7 @@ class ProcGuardTrainer(BaseTrainer):
         UsageError: From ``train``, if the configuration is not supported.
     """
 
+    _has_peers = False
     _matches_torchrun = False
     """Whether to train on the batches of a ``torchrun`` job with the launched number of ranks.
 
@@ -162,6 +164,8 @@ class ProcGuardTrainer(BaseTrainer):
             self._healing_state,
             [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES, GENERATIONS],
         )
+        self._collectives = OwnCollectives("gather", "gather_for_metrics", "reduce")
+        self._has_peers = manager.has_peers
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
         )
@@ -403,6 +407,7 @@ class ProcGuardTrainer(BaseTrainer):
         with (
             self._reducer.no_sync() if self._remaining_batches else nullcontext(),
             self.using_inputs(self._generated.pop(0)) if self._generated else nullcontext(),
+            self._collectives.watching(self.accelerator, has_peers=self.manager.has_peers),
         ):
             if num_items_in_batch is None or not (self._has_fixed_batch and self._batches.weight):
                 return super().training_step(model, inputs, num_items_in_batch)
@@ -497,10 +502,14 @@ class ProcGuardTrainer(BaseTrainer):
         return self._is_checkpoint_writer and self.args.process_index == 0
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        if self._is_checkpoint_writer:
+        """Return once the files exist. Replicas cannot wait for each other, so each writes the same ones."""
+        if _internal_call or not self._has_peers:
             super().save_model(output_dir, _internal_call)
-        elif self._manager is None and self.args.process_index == 0:
-            warn_save_skipped(output_dir or self.args.output_dir)
+            return
+        with replacing_files(Path(output_dir or self.args.output_dir)) as directory:
+            super().save_model(str(directory), True)
+        if self.args.push_to_hub and self._is_checkpoint_writer:
+            self.push_to_hub(commit_message="Model save", revision=self.args.hub_revision)
 
 
 def reject_unsupported_options(trainer: Any) -> None:

@@ -21,6 +21,7 @@ from procguard.adapters.torch.data.indexed_source import (
     split_batch_sampler,
     standard_shuffle,
 )
+from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.model.seeding import SEED_MODULUS
 from procguard.adapters.torch.setup.builder import ReplicaBuilder
@@ -62,7 +63,7 @@ class TrainingData:
                 "split_batches=True is not supported; remove it from accelerator_config, and divide "
                 "per_device_train_batch_size by the number of ranks"
             )
-        loader, order = original, None
+        loader, order = with_rank_batches(original, ranks), None
         if isinstance(original, DataLoader) and type(original.sampler) is DistributedSampler:
             loader = _with(original, batch_size=original.batch_size, shuffle=original.sampler.shuffle)
         if not isinstance(original, DataLoader) or original.batch_sampler is None:

@@ -19,7 +19,8 @@ from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.facts import Raised
-from procguard.agent.replicas.link import SupervisorLink
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS
+from procguard.agent.replicas.link import BUDGET_VARIABLE, SupervisorLink
 from procguard.agent.torch_compat import plugins
 from procguard.errors import (
     ChildFailedError,
@@ -59,12 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
                     slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
-                if line.options["replicas"]:
-                    from procguard.agent.replicas.supervisor import run_replicas
-
-                    status = run_replicas(line, os.environ)
-                else:
-                    elastic_launch(build_launch_config(line, os.environ), program)(*words)
+                status = _launch(line, program, words)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
         account.is_stopped = True
@@ -89,6 +85,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with log_output(LOG_FORMAT, "WARNING"):
             stand_in.finish(status)
     raise SystemExit(status)
+
+
+def _launch(line: CommandLine, program: str, words: Sequence[str]) -> int:
+    if line.options["seed_micro_batches"]:
+        os.environ["PROCGUARD_SEED_MICRO_BATCHES"] = "1"
+    if line.options["replicas"]:
+        from procguard.agent.replicas.supervisor import run_replicas
+
+        return run_replicas(line, os.environ)
+    config = build_launch_config(line, os.environ)
+    if config.checkpoint_dir and "max_restarts" not in line.given:
+        config.max_restarts, os.environ[BUDGET_VARIABLE] = UNLIMITED_RESTARTS, str(MAX_RESTARTS)
+    elastic_launch(config, program)(*words)
+    return DONE
 
 
 def log_level(environment: Mapping[str, str]) -> str:

@@ -72,6 +72,12 @@ OPTIONS = (
         "Make the script's Transformers and Lightning trainers fault tolerant, without changes to its code.",
     ),
     Option(
+        "seed-micro-batches",
+        WORKERS,
+        "With --auto-prepare and --replicas, seed dropout and augmentation by the batch, so that failures do "
+        "not change the result.",
+    ),
+    Option(
         "role",
         WORKERS,
         "Worker role name, used in the --tee prefix.  [default: default]",
@@ -147,7 +153,8 @@ OPTIONS = (
         "max-restarts",
         FAILURES,
         "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
-        "[default: 0; with --replicas, 3 in a row that commit no step]",
+        "[default: 0; with --replicas, or with --checkpoint-dir once the job has a snapshot, 3 in a row that "
+        "commit no step]",
         values.integer(0),
         "0",
         "N",

@@ -7,6 +7,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and warns about a replica that trains on its own.
+- ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
   that has already imported the script's packages.
 """
@@ -44,8 +45,9 @@ def install() -> None:
         if is_replicated and os.environ.get("RANK") == "0":
             joining.warn_at_first_independent_step()
     try:
-        from . import monitor, tracebacks
+        from . import build_lock, monitor, tracebacks
 
+        build_lock.install()
         tracebacks.install(settings["prefix"])
         monitor.Monitor(settings).start()
     except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored

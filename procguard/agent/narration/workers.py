@@ -7,6 +7,7 @@ from math import inf
 
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.wording import Errors, Line, event_line
+from procguard.agent.replicas.budget import UNLIMITED_RESTARTS
 from procguard.system.text import format_duration, join_names
 
 DIAGNOSIS_WAIT_S = 2.0
@@ -70,7 +71,9 @@ class WorkerNarrator:
                 self._last_step, self._due_at = None, inf
             case Started():
                 if self._restarts is not None and fact.restarts > self._restarts:
-                    self._action = f"Starting restart {fact.restarts} of {fact.max_restarts}"
+                    self._action = f"Starting restart {fact.restarts}"
+                    if fact.max_restarts != UNLIMITED_RESTARTS:
+                        self._action += f" of {fact.max_restarts}"
                 elif self._restarts is not None:
                     self._action = "Restarting all workers (not counted toward --max-restarts)"
                 # The workers can fail on a lost node before the agent learns of the loss.

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+MAX_RESTARTS = 3
+UNLIMITED_RESTARTS = 1_000_000
+"""A ``--max-restarts`` value that an agent never reaches. Used if a ``RestartBudget`` is the limit."""
+
 
 class RestartBudget:
     """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""

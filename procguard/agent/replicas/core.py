@@ -87,6 +87,8 @@ class AgentStatus(NamedTuple):
     has_final_result: bool = False
     """Whether the agent is exiting and must not be restarted, such as after success."""
     departure: Departure | None = None
+    has_trainer: bool = False
+    """Whether ``--auto-prepare`` has found a trainer, which may only evaluate and never join."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +175,7 @@ class Supervision:
         self._signal: int | None = None
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
-        self._has_logged_unjoined = False
+        self._has_logged_unjoined = self._prepared_nothing = False
         self.hosts_lighthouse = settings.hosts_lighthouse
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
@@ -294,10 +296,13 @@ class Supervision:
                 continue
             if group.starts == 1 and group.status.attempt <= 1:
                 self._has_logged_unjoined = True
+                self._prepared_nothing = self._settings.has_one_writer and not group.status.has_trainer
+                fix = "Add --auto-prepare for a Transformers or Lightning script, or call"
+                if self._prepared_nothing:
+                    fix = "The job fails, because --auto-prepare found no Trainer to prepare. Call"
                 yield Log(
                     f"Replica {each.group} exited without joining the job, so it ran as an independent copy. "
-                    "Add --auto-prepare for a Transformers or Lightning script, or call prepare() in a "
-                    "training loop"
+                    f"{fix} prepare() in a training loop"
                 )
                 return
 
@@ -434,7 +439,9 @@ class Supervision:
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
         view = view or self.outcome
-        if view.outcome is JobOutcome.FINISHED:
+        if self._prepared_nothing and code == DONE:
+            code = USAGE
+        elif view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
             if (writer := self._failed_writer(view)) and self._signal is None:
                 yield Log(

@@ -15,15 +15,13 @@ from procguard.agent.command_line.option_table import OPTIONS
 from procguard.agent.command_line.options import OPTION_ENV_TEMPLATE, CommandLine
 from procguard.agent.environment import VISIBLE_DEVICES
 from procguard.agent.replicas import link
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.watch import health_port
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
 
-MAX_RESTARTS = 3
-UNLIMITED_RESTARTS = 1_000_000
-"""A ``--max-restarts`` value that an agent never reaches. Used if ``Job.reset_on_progress`` is set."""
 JOB_LEVEL_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),

@@ -51,6 +51,11 @@ class SupervisorLink:
         return self._path is not None
 
     @property
+    def restarts_need_snapshot(self) -> bool:
+        """Whether restarts were not requested, and are only the default of ``--checkpoint-dir``."""
+        return self._budget is not None and self._path is None
+
+    @property
     def has_job_ended(self) -> bool:
         return self._path is not None and self._path.with_name(FINISHED_MARKER).exists()
 

@@ -52,7 +52,7 @@ from procguard.agent.warm.spare_agent import SpareAgent
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
-from procguard.env import NARRATED, Address, TrainerSettings
+from procguard.env import NARRATED, PREPARED_SUFFIX, Address, TrainerSettings
 from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
 from procguard.exit_codes import DONE, SIGNAL_BASE, STOPPED
 from procguard.process.events import WorkerEnded, WorkerEvent
@@ -212,7 +212,8 @@ class _Group(NamedTuple):
     departure_file: Path
 
     def status(self) -> AgentStatus:
-        return AgentStatus(*self.link.read(), read_departure(self.departure_file))
+        has_trainer = self.departure_file.with_suffix(PREPARED_SUFFIX).exists()
+        return AgentStatus(*self.link.read(), read_departure(self.departure_file), has_trainer)
 
 
 class Supervisor:

@@ -17,7 +17,7 @@ _PYTORCH = """
 """
 _FRAMEWORKS = """
     transformers accelerate datasets tokenizers safetensors huggingface_hub hf_xet kernels peft sentencepiece
-    lightning lightning_fabric lightning_utilities pytorch_lightning
+    lightning lightning_fabric lightning_utilities pytorch_lightning deepspeed hjson cpuinfo msgpack ninja
 """
 _DATA = """
     numpy scipy pandas pyarrow sklearn joblib threadpoolctl numexpr bottleneck PIL defusedxml fsspec

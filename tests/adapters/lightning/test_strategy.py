@@ -640,8 +640,8 @@ def test_lightnings_timer_stops_training_by_requesting_a_coordinated_stop_of_all
     assert training.should_stop, "after fit(), the timer has its original behavior"
 
 
-def test_all_gather_works_in_validation_step_but_raises_a_usage_error_in_training_step(
-    tmp_path: Path,
+def test_all_gather_works_in_validation_step_and_is_named_once_in_training_step(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     class AllGatherModel(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -651,9 +651,10 @@ def test_all_gather_works_in_validation_step_but_raises_a_usage_error_in_trainin
             validated.append(self.all_gather(batch).tolist() == batch.tolist())
 
     validated: list[bool] = []
-    with pytest.raises(UsageError, match="all_gather"):
-        trainer(tmp_path, max_steps=1).fit(AllGatherModel(), batches(), batches())
-    assert validated == [True, True]
+    trainer(tmp_path, max_steps=2).fit(AllGatherModel(), batches(), batches())
+    assert validated[:2] == [True, True]
+    (warning,) = [each for each in caplog.messages if "all_gather" in each]
+    assert warning.startswith(f"{__file__}:") and "--auto-prepare without --replicas" in warning
 
 
 @pytest.mark.parametrize("iterable_dataset", [False, True])

@@ -230,7 +230,6 @@ def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_
     best_step: int,
     writer_peer: FirstReplica,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The cleanup at the end of training must not remove files that the writer is still writing."""
     monkeypatch.setattr(writer_election, "time", FAST_TIME)
@@ -243,8 +242,7 @@ def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_
     assert trainer.state.best_model_checkpoint == str(tmp_path / f"checkpoint-{best_step}")
     assert weights.exists()
     trainer.save_model(str(tmp_path / "final"))
-    assert not (tmp_path / "final").exists()
-    assert f"does not write {tmp_path / 'final'}" in caplog.text
+    assert (tmp_path / "final" / "model.safetensors").exists(), "save_model() returns once the files exist"
 
 
 def test_the_token_count_that_normalizes_the_loss_is_averaged_across_replicas(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
+from procguard.adapters.torch.checkpointing.engines import DeepSpeedState, Fsdp1State, engine_state
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
@@ -47,11 +48,14 @@ from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
 
+ENGINE_KEY = "procguard_engine"
+"""The entry of ``state`` that holds a DeepSpeed engine or an FSDP1 model."""
+
 _log = logging.getLogger(__name__)
 
 
 class Checkpointer:
-    """Checkpointing for a script that uses plain PyTorch DDP, FSDP2 or pipeline parallelism.
+    """Checkpointing for a script that keeps its own ``torch.distributed`` world, with any parallelism.
 
     Create it on every rank, from the main thread, after ``init_process_group``. The constructor resumes from
     the newest intact snapshot or checkpoint, if there is one::
@@ -66,8 +70,10 @@ class Checkpointer:
 
     Args:
         checkpoint_dir: a directory that all ranks share. Default: ``procguard-run --checkpoint-dir``.
-        model: this rank's module, with its parallelism applied.
-        optimizer: an optimizer over parameters of ``model``, or a list of them with disjoint parameters.
+        model: this rank's module, with its parallelism applied, or a DeepSpeed engine. Only DDP and FSDP2
+            models can be resumed by another number of ranks. Omit it if ``state`` holds everything.
+        optimizer: an optimizer over parameters of ``model``, or a list of them with disjoint parameters. A
+            DeepSpeed engine brings its own optimizer and scheduler.
         state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
             a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
         checkpoint_every, keep_checkpoints, keep_every, snapshot_every, snapshot_buffers: see ``prepare``.
@@ -112,17 +118,21 @@ class Checkpointer:
         announce_directory(options.checkpoint_dir)
         objects, settings = dict(state or {}), TrainerSettings.read()
         optimizers: list[Any] = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
-        _validate(model, optimizers, objects, settings)
+        optimizers = [] if optimizer is None else optimizers
+        engine = engine_state(model, optimizers)
+        _validate(model, [] if isinstance(engine, DeepSpeedState) else optimizers, objects, settings)
         timeout = require_positive_timedelta("timeout", settings.timeout or timeout)
-        assert model is not None
         self._parts = {name: _state_functions(each) for name, each in objects.items()}
         self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
         self._step, self._pid = 0, os.getpid()
         self._wants_stop = self._is_closed = self._is_updating = False
         ranks = RankGroup(*((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)))
-        combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
-        self._model = ModelState(model, combined, _ddp_group_ranks(model, ranks.rank))
-        self._ranks, self._settings = ranks, _settings_of(model, combined, objects)
+        self._ranks, self._model = ranks, _model_state(model, optimizers, engine, ranks.rank)
+        self._settings = _settings_of(self._model, objects)
+        if engine is not None:
+            self._parts[ENGINE_KEY], optimizers = _state_functions(engine), []
+        # An engine writes through ``.data`` and may skip ``optimizer.step``, so no hook can protect a copy.
+        self._sees_updates = self._copies_in_background = bool(optimizers)
         self._snapshots = Snapshotter(
             options,
             ranks,
@@ -132,8 +142,8 @@ class Checkpointer:
             exits_on_restart=self._signals.handles(signal.SIGTERM),
             may_diverge=True,
         )
-        with pause_progress("resume"), self._snapshots.files:
-            self._snapshots.resume(self._read, self._load)
+        with pause_progress("resume"):
+            self._resume()
         self._trains_model = WeakKeyDictionary[Any, bool]()
         self._hooks = [each.register_step_pre_hook(self._before_update) for each in optimizers]
         self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
@@ -164,7 +174,10 @@ class Checkpointer:
         self._settings.report()
         self._ctrl_c.step_ended()
         self._snapshots.vote(self._step, wants_stop=self._wants_stop or self._ctrl_c.is_pending)
-        if not self._snapshots.step_ended(self._step):
+        is_stopping = self._snapshots.step_ended(self._step)
+        if not self._copies_in_background:
+            self._snapshots.wait()
+        if not is_stopping:
             return
         if any(self._ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
@@ -199,6 +212,7 @@ class Checkpointer:
         """
         error = sys.exc_info()[1]  # a script may call this method in a ``finally`` block
         is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
+        self._is_updating |= isinstance(error, Exception) and not self._sees_updates
         if isinstance(error, Exception) and not (self._is_closed or self._is_updating):
             warn_of_unfinished_step(self._step)
         self._close(has_failed=self._ctrl_c.is_urgent, is_complete=is_complete)
@@ -257,11 +271,16 @@ class Checkpointer:
 
     def _before_any_update(self, optimizer: Any, *_: Any) -> None:
         """Also wait in optimizers that were not passed, because the changes of a fused one are invisible."""
+        self._is_updating |= not self._sees_updates
         if optimizer not in self._trains_model:
             own = set(map(id, self._model.model.parameters()))
             self._trains_model[optimizer] = not own.isdisjoint(map(id, parameters_of(optimizer)))
         if self._trains_model[optimizer]:
             self._snapshots.wait()
+
+    def _resume(self) -> None:
+        with self._snapshots.files:
+            self._snapshots.resume(self._read, self._load)
 
     def _state(self) -> dict[str, Any]:
         return {
@@ -272,6 +291,9 @@ class Checkpointer:
     def _read(self, reader: Reader) -> dict[str, Any]:
         saved = reader.skeleton["state"].keys()
         for name in saved ^ self._parts.keys():
+            if name == ENGINE_KEY:
+                owner = "the checkpoint" if name in saved else "this job"
+                raise self._snapshots.mismatch_error(f"only {owner} uses DeepSpeed or FSDP1")
             effect = "is not used" if name in saved else "is missing, and keeps its initial value"
             _log.warning("The state %r of the checkpoint %s", name, effect)
         return {
@@ -291,15 +313,29 @@ class Checkpointer:
         restore_generators(resumed.state["rng"], self._step)
 
 
+def _model_state(
+    model: nn.Module | None, optimizers: list[Any], engine: DeepSpeedState | Fsdp1State | None, rank: int
+) -> ModelState:
+    """Return the part of the state whose layout ProcGuard knows. It may be empty."""
+    if engine is None and model is not None:
+        combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
+        return ModelState(model, combined, _ddp_group_ranks(model, rank))
+    if isinstance(engine, DeepSpeedState) and engine.replicated:
+        (module, holders), engine.saves_weights = engine.replicated, False
+        return ModelState(module, OptimizerList([]), holders, is_whole_state=False)
+    return ModelState(nn.Module(), OptimizerList([]), (rank,), is_whole_state=False)
+
+
 def _state_functions(part: Any) -> StateFns:
+    part = engine_state(part, []) or part
     if isinstance(part, torch.optim.Optimizer):
         return StateFns(partial(load_optimizer_state, part), part.state_dict)
     return with_plain_values(part.load_state_dict, part.state_dict)
 
 
-def _settings_of(model: nn.Module, optimizer: Any, objects: dict[str, Any]) -> ScriptSettings:
+def _settings_of(model: ModelState, objects: dict[str, Any]) -> ScriptSettings:
     settings = ScriptSettings()
-    settings.add_training(model, optimizer)
+    settings.add_training(model.model, model.optimizer)
     for name, each in objects.items():
         if isinstance(each, torch.optim.Optimizer):
             settings.add_optimizer(repr(name), each)
@@ -318,20 +354,19 @@ def _loader_settings(name: str, loader: DataLoader[Any]) -> dict[str, Any]:
 
 
 def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settings: TrainerSettings) -> None:
-    are_optimizers = optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
-    if not isinstance(model, nn.Module) or not are_optimizers:
+    are_optimizers = all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    has_only_state = model is None and objects and not optimizers
+    if not (has_only_state or (isinstance(model, nn.Module) and are_optimizers)):
         kinds = ", ".join(type(each).__name__ for each in optimizers) or "nothing"
         raise UsageError(
             f"Checkpointer expects a module and one or more optimizers, got {type(model).__name__} and "
-            f"{kinds}; call Checkpointer(directory, model, optimizer)"
+            f"{kinds}; call Checkpointer(directory, model, optimizer), or pass other objects as state={{...}}"
         )
     owned = [set(map(id, parameters_of(each))) for each in optimizers]
     if len(set().union(*owned)) < sum(map(len, owned)):
         raise UsageError("two of the optimizers share a parameter; pass one of them in the state dictionary")
     if any(isinstance(each, Optimizer) for each in optimizers):
         raise UsageError("the optimizer belongs to a Manager; pass checkpoint_dir to prepare() instead")
-    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
-        raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
     if (settings.group_world_size or 1) > 1 and not dist.is_initialized():
         raise UsageError(
             f"WORLD_SIZE is {settings.group_world_size}, but torch.distributed is not initialized; call "

@@ -7,6 +7,7 @@ activation checkpointing.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
@@ -36,14 +37,22 @@ class ModelState:
     Args:
         replicated_ranks: the ranks that hold identical copies of the non-DTensor parameters.
         weights: if given, its ``state_dict`` and ``load_state_dict`` are called instead of the model's.
+        is_whole_state: False if the ranks train state that is not in ``model`` and ``optimizer``.
 
     Attributes:
         shares_optimizer_state: whether ``replicated_ranks`` are known to have identical optimizer state too.
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: Any, replicated_ranks: tuple[int, ...], weights: Any = None
+        self,
+        model: nn.Module,
+        optimizer: Any,
+        replicated_ranks: tuple[int, ...],
+        weights: Any = None,
+        *,
+        is_whole_state: bool = True,
     ) -> None:
+        self._is_whole_state = is_whole_state
         self.model, self.optimizer, self.replicated_ranks = model, optimizer, replicated_ranks
         self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
         wrapped = {id(each) for each in ddp_modules(model)}
@@ -115,7 +124,7 @@ class ModelState:
         known = {key: each for one in optimizers for key, each in one.state.items()}
         states = [known.get(each, {}) for each in weights]
         tensors = [value for each in states for value in each.values() if isinstance(value, torch.Tensor)]
-        own = [_fingerprint(weights), [_fingerprint(tensors), zlib.crc32(bytes(map(bool, states)))]]
+        own = [fingerprint(weights), [fingerprint(tensors), zlib.crc32(bytes(map(bool, states)))]]
         found, before = ranks.gather(own), (self._shares_weights, self.shares_optimizer_state)
         self._shares_weights &= all(found[rank][0] == own[0] for rank in self.replicated_ranks)
         self.shares_optimizer_state &= all(found[rank] == own for rank in self.replicated_ranks)
@@ -137,7 +146,7 @@ class ModelState:
     def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
-        return ranks in (len(self.replicated_ranks), *meshes)
+        return self._is_whole_state and ranks in (len(self.replicated_ranks), *meshes)
 
     def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
         """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
@@ -228,7 +237,8 @@ class ModelState:
         return self._names[key]
 
 
-def _fingerprint(tensors: list[torch.Tensor]) -> int:
+def fingerprint(tensors: Iterable[torch.Tensor]) -> int:
+    """Return a checksum of a few elements of each plain tensor."""
     samples: dict[Any, list[torch.Tensor]] = {}
     for each in tensors:
         if type(flat := each.detach()) is torch.Tensor and flat.layout is torch.strided:

@@ -132,7 +132,7 @@ class Snapshotter:
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
-        """False if the ranks may hold different pipeline stages. Resuming then needs the same world size."""
+        """False for pipeline stages and engines' own shards. Resuming then needs the same world size."""
         self._capturer = Capturer(model, ranks.rank)
         self._compares = may_diverge and any(ranks.gather(len(model.replicated_ranks) > 1))
         self._frozen = self._resources.enter_context(closing(FrozenParameters()))
@@ -228,7 +228,7 @@ class Snapshotter:
             resumption = Resumption(
                 self.directory, ranks, self._slots, mirrors, is_only_replica=self._is_only_replica
             )
-            resumed = resumption.run(partial(self._read_state, read), self.files)
+            resumed = resumption.run(partial(self.read_state, read), self.files)
         self.reached_step = resumption.reached_step
         if resumed is not None:
             if (slot := resumed.slot) is not None:
@@ -261,13 +261,16 @@ class Snapshotter:
         slot = kept.by_rank[self._ranks.rank].slot if kept else None
         return next((each for each in self._buffers if each.slot is slot), None)
 
-    def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+    def read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
         self._model.materialize(reader.skeleton["model"])
         own, part = self._model.read(), reader.part
         if part.ranks != self._ranks.size and not part.is_symmetric:
-            raise self._mismatch_error(f"it was saved by {part.ranks} ranks with different stages of a model")
+            raise self.mismatch_error(
+                f"it was saved by {part.ranks} ranks, and this job has {self._ranks.size}; pipeline stages, "
+                "DeepSpeed, FSDP1 and state without a model cannot be divided among another number of ranks"
+            )
         if difference := self._model.describe_mismatch(own, reader.skeleton):
-            raise self._mismatch_error(difference)
+            raise self.mismatch_error(difference)
         state = {
             key: reader.read((key,), own.get(key), self._model) if key in reader.skeleton else None
             for key in (*own, "rng")
@@ -284,9 +287,9 @@ class Snapshotter:
         try:
             load(resumed)
         except UsageError as error:
-            raise self._mismatch_error(str(error)) from None
+            raise self.mismatch_error(str(error)) from None
 
-    def _mismatch_error(self, why: str) -> UsageError:
+    def mismatch_error(self, why: str) -> UsageError:
         return UsageError(
             f"checkpoint_dir {str(self.directory.path)!r} holds the checkpoints of a different model or "
             f"setup: {why}. Choose another directory, or restore the previous setup"

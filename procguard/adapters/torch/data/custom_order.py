@@ -35,6 +35,12 @@ class WholeSteps:
     batch_size: int
 
 
+class RankShare:
+    """Marks a batch sampler that makes up for an inner one, which has divided the data among ``ranks``."""
+
+    ranks: int
+
+
 class CustomOrder:
     """Gives random access to a sampler's output in any epoch. Pass ``batch_size=None`` for a batch sampler.
 
@@ -48,8 +54,9 @@ class CustomOrder:
         self.name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
+        allowed = {1} | {each.ranks for each in sampler_chain(sampler) if isinstance(each, RankShare)}
         for each in sampler_chain(sampler):
-            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
+            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) not in allowed:
                 raise UsageError(
                     f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"

@@ -202,7 +202,7 @@ def loop_start() -> LoopStart | None:
 
 
 def _hides_loop(loop: ast.For) -> bool:
-    """Return whether the loop over epochs may be on the running line, where it looks like one over batches."""
+    """Return whether the loop over epochs may be on the running line, and look like one over batches."""
     running = next(each[0] for each, _ in internals.script_statements() if loop in each)
     is_one_line = isinstance(running, ast.For) and running.body[0].lineno == running.lineno
     return is_one_line or isinstance(getattr(running, "value", None), ast.ListComp)

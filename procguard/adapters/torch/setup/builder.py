@@ -20,6 +20,7 @@ from procguard.adapters.torch.data.elastic_loader import ElasticLoader
 from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.data.generator_order import DistributedOrder, generator_seed
 from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
+from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_workers
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
@@ -129,6 +130,7 @@ class ReplicaBuilder:
                     "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
                 )
             seed = 0
+        loader = with_rank_batches(loader, self.parallelism.data_ranks)
         elastic = ElasticLoader(
             manager,
             with_sigterm_safe_workers(loader) if manager.stops_on_sigterm else loader,

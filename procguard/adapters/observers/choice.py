@@ -1,0 +1,111 @@
+"""Decides whether ``auto_prepare`` observes a job, and where each training of the script is saved."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from procguard.env import TrainerSettings
+from procguard.errors import UsageError
+from procguard.exit_codes import USAGE
+from procguard.system.logs import once_per_console
+
+if TYPE_CHECKING:
+    from procguard.snapshots.storage.locations import Location
+
+LOOP_KEY = "observed_loop"
+"""The entry of a checkpoint's ``state`` that only an observer writes."""
+CHECKPOINTER_OPTIONS = frozenset(
+    [
+        "checkpoint_dir",
+        "checkpoint_every",
+        "keep_checkpoints",
+        "keep_every",
+        "snapshot_every",
+        "snapshot_buffers",
+        "stop_signals",
+        "timeout",
+    ]
+)
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class ObserverChoice:
+    """``options`` are those of ``auto_prepare``. Nothing is read until the script creates a trainer."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._options = {name: value for name, value in options.items() if value is not None}
+        self._completed, self._is_training = 0, False
+
+    @cached_property
+    def _directory(self) -> Location | None:
+        from procguard.snapshots.options import CheckpointOptions
+
+        options = CheckpointOptions.pop_from(dict(self._options))
+        return None if options is None else options.checkpoint_dir
+
+    @cached_property
+    def is_chosen(self) -> bool:
+        """A directory continues as it began, because the two modes record their position differently."""
+        from procguard.client.membership.lone_membership import is_alone
+
+        settings = TrainerSettings.read()
+        is_possible = is_alone(settings, None, 1) and self._options.keys() <= CHECKPOINTER_OPTIONS
+        was_observed = _was_observed(self._directory) if self._directory else None
+        if was_observed and not is_possible:
+            raise UsageError(
+                f"checkpoint_dir {str(self._directory)!r} holds a job without replicas, and this job needs a "
+                "Manager; run it with its earlier options, or choose another directory"
+            )
+        return is_possible and (not settings.is_elastic if was_observed is None else was_observed)
+
+    @contextmanager
+    def next_training(self) -> Iterator[dict[str, Any] | None]:
+        """Yield the arguments of its ``Checkpointer``, or None if it is not saved."""
+        if self._directory is None:
+            _log.warning("ProcGuard auto-prepare saves nothing, and cannot resume; add --checkpoint-dir")
+        if self._directory is None or self._is_training:  # a callback may train a model of its own
+            yield None
+            return
+        self._is_training = True
+        try:
+            yield self._options | {"checkpoint_dir": str(self._directory_of(self._completed + 1))}
+            self._completed += 1
+        finally:
+            self._is_training = False
+
+    def _directory_of(self, number: int) -> Location:
+        assert self._directory is not None
+        return self._directory if number == 1 else self._directory / f"training-{number}"
+
+    def check_at_exit(self) -> None:
+        """Fail if the script has skipped a training, since a later one has then resumed the wrong state."""
+        if self._completed and _was_observed(unused := self._directory_of(self._completed + 1)):
+            _log.error(
+                "The script ran fewer trainings than before, and did not reach %s. ProcGuard tells trainings "
+                "apart by their order, so this result may be wrong. Let the script call each of them again "
+                "(a finished one returns immediately), or run each as its own job",
+                unused,
+            )
+            sys.stdout.flush()
+            os._exit(USAGE)
+
+
+def _was_observed(location: Location) -> bool | None:
+    """Return None if there is no checkpoint. The resume reports a directory that cannot be read."""
+    from procguard.snapshots.directory import CheckpointDirectory
+    from procguard.snapshots.format import Damaged, skeleton
+
+    with suppress(OSError):
+        directory = CheckpointDirectory(location)
+        for step in directory.steps():
+            with suppress(Damaged):
+                return LOOP_KEY in skeleton(directory.read(step)[0][0]).get("state", ())
+    return None

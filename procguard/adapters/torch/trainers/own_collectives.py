@@ -1,0 +1,70 @@
+"""Warns once if a script's training step has a collective of its own, which covers only one replica."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch import internals
+from procguard.system.logs import once_per_console
+
+COLLECTIVES = (
+    *("all_gather", "all_gather_into_tensor", "all_gather_object", "all_reduce", "all_to_all"),
+    *("all_to_all_single", "broadcast", "gather", "reduce", "reduce_scatter_tensor"),
+)
+HELPERS = ("accelerate.", "lightning_utilities.", "torch.distributed.nn.", "torch.autograd.function")
+"""These modules run a collective for their caller."""
+NOT_SCRIPT = ("torch.", "transformers.trainer", "lightning.", "torchmetrics.", "procguard.")
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class OwnCollectives:
+    """Watches ``torch.distributed``, and a framework's ``methods``, which a replica of one rank has too."""
+
+    def __init__(self, *methods: str) -> None:
+        self._methods, self._has_warned = methods, False
+
+    @contextmanager
+    def watching(self, framework: Any, *, has_peers: bool) -> Iterator[None]:
+        names = [*((dist, name) for name in COLLECTIVES), *((framework, name) for name in self._methods)]
+        names = names if has_peers and not self._has_warned else []
+        before = [vars(owner).get(name) for owner, name in names]
+        for owner, name in names:
+            vars(owner)[name] = self._watched(getattr(owner, name), name)
+        try:
+            yield
+        finally:
+            for (owner, name), original in zip(names, before, strict=True):
+                if original is None:
+                    del vars(owner)[name]
+                else:
+                    vars(owner)[name] = original
+
+    def _watched(self, original: Callable[..., Any], name: str) -> Callable[..., Any]:
+        @wraps(original)
+        def collective(*args: Any, **kwargs: Any) -> Any:
+            if not (torch.compiler.is_compiling() or self._has_warned):
+                self._warn_if_own(name)
+            return original(*args, **kwargs)
+
+        return collective
+
+    def _warn_if_own(self, name: str) -> None:
+        module, place = internals.first_caller_outside((__name__, *HELPERS))
+        if not module.startswith(NOT_SCRIPT):
+            self._has_warned = True
+            _log.warning(
+                "%s calls %s in a training step. That covers only this replica's ranks, so if the loss "
+                "depends on it, the result differs from torchrun's. To keep all ranks in one world, use "
+                "--auto-prepare without --replicas",
+                place,
+                name,
+            )
