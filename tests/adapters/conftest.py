@@ -21,8 +21,9 @@ def replica_set() -> Iterator[ReplicaSet]:
 
 @pytest.fixture
 def auto_prepare(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Return ``auto_prepare``, whose effect lasts until the end of the test."""
+    """Return ``auto_prepare`` for a job that needs a Manager. Its effect lasts until the end of the test."""
     from procguard.adapters import auto
 
+    monkeypatch.setenv("PROCGUARD_ELASTIC", "1")
     monkeypatch.setattr(auto._patches, "options", None)
     return auto.auto_prepare

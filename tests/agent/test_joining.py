@@ -38,3 +38,8 @@ for step in range(2):
     output = console_of(job, script)
     assert output.count("without having joined") == 1
     assert output.index("without having joined") < output.index("stepped")
+
+
+def test_replicas_fail_if_auto_prepare_has_nothing_to_prepare(job):
+    launcher = job.launch("", f"--master-port={reserve_ports()}", "--replicas=2", "--auto-prepare")
+    assert launcher.wait() == 2 and "The job fails, because --auto-prepare" in launcher.output

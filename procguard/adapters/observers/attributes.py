@@ -34,7 +34,8 @@ ITEMS_MAX = 64
 OBJECT, STATE_DICT, TENSORS = "object", "state_dict()", "tensors()"
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _is_ignored = re.compile(
-    r"(ds_|_fsdp|_hf_hook|__).*|_external_params|forward|gather_function|_eval_dataloaders|_last_time_checked"
+    r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked"
 ).fullmatch
 """Attributes that a framework sets again on its own, and a time that means nothing in another process."""
 _MISSING = object()

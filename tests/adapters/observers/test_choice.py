@@ -1,0 +1,55 @@
+"""Which jobs ``auto_prepare`` observes, and which ones get a Manager."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from procguard.adapters.observers.choice import LOOP_KEY, ObserverChoice
+from procguard.adapters.torch import Checkpointer, prepare
+from procguard.errors import UsageError
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "is_observed"),
+    [
+        ({}, {}, True),
+        ({}, {"keep_checkpoints": 1, "min_replica_size": None}, True),
+        ({}, {"global_batch_size": 8}, False),
+        ({"PROCGUARD_ELASTIC": "1"}, {}, False),
+        ({"PROCGUARD_LIGHTHOUSE": "127.0.0.1:1"}, {}, False),
+        ({"REPLICA_GROUP_ID": "0", "NUM_REPLICA_GROUPS": "2"}, {}, False),
+    ],
+)
+def test_a_new_job_is_observed_unless_it_needs_a_manager(
+    variables, options, is_observed, tmp_path, monkeypatch
+):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert ObserverChoice({"checkpoint_dir": tmp_path, **options}).is_chosen is is_observed
+
+
+def test_a_directory_of_a_manager_keeps_its_manager(tmp_path):
+    model = torch.nn.Linear(1, 1)
+    optimizer, loader = torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(torch.ones(2, 1))
+    manager, model, optimizer, loader = prepare(model, optimizer, loader, checkpoint_dir=tmp_path)
+    optimizer.zero_grad()
+    model(loader.take()).backward()
+    optimizer.step()
+    manager.shutdown()
+    assert not ObserverChoice({"checkpoint_dir": tmp_path}).is_chosen
+
+
+def test_an_observed_directory_stays_observed_or_is_rejected(tmp_path, monkeypatch):
+    loop = SimpleNamespace(state_dict=dict, load_state_dict=print)
+    with Checkpointer(tmp_path, state={LOOP_KEY: loop}) as checkpointer:
+        checkpointer.end_step()
+    monkeypatch.setenv("PROCGUARD_ELASTIC", "1")
+    assert ObserverChoice({"checkpoint_dir": tmp_path}).is_chosen
+    with pytest.raises(UsageError, match="holds a job without replicas"):
+        assert ObserverChoice({"checkpoint_dir": tmp_path, "min_replica_size": 2}).is_chosen
