@@ -12,6 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from procguard.snapshots.storage.interface import Storage
+from procguard.system.decoding import resolved
 
 FILE = ".procguard-outliers"
 GAP_STEPS = 1000
@@ -42,5 +43,5 @@ class OutlierRuns:
 def latest_run(storage: Storage) -> tuple[int, int] | None:
     """Return the first and the last recorded step, or None if there is no intact record."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(storage.read(FILE, 100), type=tuple[int, int])
+        return msgspec.json.decode(storage.read(FILE, 100), type=resolved(tuple[int, int]))
     return None

@@ -46,10 +46,9 @@ class Deadlines(Generic[K]):
         return self._heap[0][0] if self._heap else inf
 
     def due(self, now: float) -> Iterator[K]:
-        """Remove and yield the expired keys one at a time.
+        """Remove and yield the expired keys one at a time, earliest first.
 
-        A postponed key may be yielded before a key with an earlier deadline. A key that the caller removes
-        during iteration is not yielded.
+        A key that the caller removes during iteration is not yielded.
         """
         while self._heap and self._heap[0][0] <= now:
             when, _, key = heapq.heappop(self._heap)
@@ -59,7 +58,7 @@ class Deadlines(Generic[K]):
             ends_at = self._deadlines.get(key)
             if ends_at is None:
                 continue
-            if ends_at > now:
+            if ends_at > when:
                 self._push(key, ends_at)
             else:
                 self.remove(key)

@@ -201,3 +201,10 @@ def agrees_with_a_naive_model(steps: list[tuple]) -> None:
             assert deadlines.next() > now
         assert {key for key in "abc" if key in deadlines} == set(ends)
         assert deadlines.next() <= min(ends.values(), default=inf)
+
+
+def test_a_postponed_deadline_expires_after_an_earlier_one_in_the_same_call() -> None:
+    deadlines: Deadlines[str] = Deadlines()
+    for key, ends_at in (("a", 1.0), ("b", 2.0), ("a", 3.0)):
+        deadlines.set(key, ends_at)
+    assert due(deadlines, 3.0) == ["b", "a"]

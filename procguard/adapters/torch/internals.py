@@ -78,6 +78,24 @@ def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:
     return dtensor._local_tensor, dtensor._spec
 
 
+def fsdp1_shard(module: Any) -> Any:
+    """Return this rank's part of the flat parameter of an FSDP1 wrapper, or None if it has none."""
+    handle = vars(module).get("_handle")
+    return None if handle is None else getattr(handle.flat_param, "_local_shard", handle.flat_param)
+
+
+def is_fsdp1_flattened(tensor: torch.Tensor) -> bool:
+    return getattr(tensor, "_fsdp_flattened", False)
+
+
+def reshard_fsdp1(module: Any) -> None:
+    from torch.distributed.fsdp._runtime_utils import _reshard
+
+    handle = vars(module).get("_handle")
+    if handle and hasattr(handle.flat_param, "_full_param_padded") and not handle.needs_unshard():
+        _reshard(module, handle, True)
+
+
 def is_fsdp_module(module: Any) -> bool:
     return hasattr(module, "_get_fsdp_state")
 

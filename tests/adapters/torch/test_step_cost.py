@@ -105,16 +105,20 @@ def test_one_process_rejects_nan_from_a_pass_that_misses_the_first_and_last_para
     assert commits == [True, False, True] and [each.item() for each in model] == [0, -1, 0]
 
 
-def test_one_process_checks_a_newly_unfrozen_layer_before_clipping_hides_an_infinity():
+@pytest.mark.parametrize(
+    ("options", "expected"), [({"on_nonfinite": "exclude"}, (False, 1)), ({}, (True, 0))]
+)
+def test_one_process_checks_a_newly_unfrozen_layer_before_clipping_hides_an_infinity(options, expected):
+    """By default, the clipping counts as a repair, and the result is that of plain PyTorch."""
     model = torch.nn.ParameterList([torch.ones(1) for _ in range(3)])
     model[1].requires_grad_(False)
-    manager, _, optimizer, _ = prepare(model, torch.optim.SGD(model.parameters(), 1.0), None)
+    manager, _, optimizer, _ = prepare(model, torch.optim.SGD(model.parameters(), 1.0), None, **options)
     optimizer.zero_grad()
     (model[1].requires_grad_() * float("inf")).backward()
     torch.nn.utils.clip_grad_value_(model.parameters(), 1.0)
     committed = optimizer.step()
     manager.shutdown()
-    assert not committed and model[1].item() == 1
+    assert (committed, model[1].item()) == expected
 
 
 def test_in_one_process_a_parameter_used_only_in_a_failed_step_gets_no_weight_decay():

@@ -1,7 +1,7 @@
 """The state of DeepSpeed and FSDP1, which each rank saves as it holds it, without collectives.
 
 ProcGuard does not know how these engines divide their tensors, so only the same ranks can resume them. This
-module imports neither engine, and holds all use of their private attributes.
+module imports neither engine, and holds all use of DeepSpeed's private attributes.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state, optimizers_in
 from procguard.errors import UsageError
 
@@ -40,10 +41,10 @@ def local_tensors(module: nn.Module) -> dict[str, torch.Tensor]:
     """Return the memory that this rank holds of a module: whole tensors, ZeRO partitions or flat shards."""
     found = {}
     for name, each in module.named_modules():
-        if _is_fsdp1(each) and (handle := vars(each).get("_handle")) is not None:
-            found[f"{name}.shard"] = getattr(handle.flat_param, "_local_shard", handle.flat_param).detach()
+        if _is_fsdp1(each) and (shard := internals.fsdp1_shard(each)) is not None:
+            found[f"{name}.shard"] = shard.detach()
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        if not getattr(tensor, "_fsdp_flattened", False):
+        if not internals.is_fsdp1_flattened(tensor):
             found[name] = getattr(tensor, "ds_tensor", tensor).detach()
     return found
 
@@ -84,16 +85,12 @@ class Fsdp1State:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        from torch.distributed.fsdp._runtime_utils import _reshard
-
         _require_kind(state, "FSDP1")
         if len(state["optimizers"]) != len(self._optimizers):
             raise UsageError(f"it has {len(state['optimizers'])} optimizers, not {len(self._optimizers)}")
         for module in filter(_is_fsdp1, self._model.modules()):
             # After an evaluation, FSDP keeps the gathered weights, and would use them in the next step.
-            handle = vars(module).get("_handle")
-            if handle and hasattr(handle.flat_param, "_full_param_padded") and not handle.needs_unshard():
-                _reshard(module, handle, True)
+            internals.reshard_fsdp1(module)
         load_local_tensors(self._model, state["module"])
         for optimizer, saved in zip(self._optimizers, state["optimizers"], strict=True):
             load_optimizer_state(optimizer, saved)
