@@ -18,7 +18,7 @@ import pytest
 from procguard.agent.command_line import cli
 from procguard.agent.narration.account import Account
 from procguard.cli.stored_report import stored_report
-from tests.compatibility.release import LATEST, unpack
+from tests.compatibility.release import SECOND_LATEST, unpack
 from tests.harness.job import PROCGUARD_RUN
 from tests.harness.ports import master_port
 from tests.harness.process import send_to_all
@@ -238,10 +238,10 @@ def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     assert job.launcher.communicate(timeout=60)[1].count("Saved in") == 2
 
 
-def test_a_lost_node_is_reported_with_the_lighthouse_of_the_previous_release(start, job, tmp_path):
+def test_a_lost_node_is_reported_with_the_lighthouse_of_a_release_without_a_feed(start, job, tmp_path):
     (source := tmp_path / "release").mkdir()
     command = "-m", "procguard.lighthouse.cli", "--port=0", "--state-dir=state", "--heartbeat-timeout-ms=5000"
-    lighthouse = job.spawn(sys.executable, *command, cwd=source, PYTHONPATH=unpack(LATEST, source))
+    lighthouse = job.spawn(sys.executable, *command, cwd=source, PYTHONPATH=unpack(SECOND_LATEST, source))
     address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
     options = "--replicas=2", "--nnodes=2", "--rdzv-id=job"
     node, other = (
