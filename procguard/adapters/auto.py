@@ -76,7 +76,7 @@ class _Patches:
         def create(cls: type, *args: Any, **kwargs: Any) -> Any:
             original = cls
             if self._observes():
-                self._report("")
+                self._prepare_to_observe()
             elif self.options is not None:
                 from procguard.adapters.transformers.mixing import fault_tolerant_class
 
@@ -99,7 +99,7 @@ class _Patches:
         @wraps(original)  # LightningCLI derives its options from the signature
         def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
             if self._observes():
-                self._report("")
+                self._prepare_to_observe()
             elif self.options is not None:
                 from procguard.adapters.lightning.auto import replaced_arguments
 
@@ -117,15 +117,21 @@ class _Patches:
     def _observes(self) -> bool:
         return self.options is not None and self.observer.is_chosen
 
+    def _prepare_to_observe(self) -> None:
+        from procguard.adapters.observers.other_loaders import watch_loaders
+
+        watch_loaders()  # the script may evaluate before it trains
+        self._report("")
+
     def _observed(self, original: Any, observer: str) -> Any:
         @wraps(original)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._observes():
                 module = importlib.import_module(f"procguard.adapters.observers.{observer}")
                 if module.is_training(trainer, *args, **kwargs):
-                    with self.observer.next_training() as options:
-                        if options is not None:
-                            return module.observe(original, trainer, options, *args, **kwargs)
+                    with self.observer.next_training() as training:
+                        if training is not None:
+                            return module.observe(original, trainer, training, *args, **kwargs)
             return original(trainer, *args, **kwargs)
 
         return train

@@ -35,9 +35,9 @@ OBJECT, STATE_DICT, TENSORS = "object", "state_dict()", "tensors()"
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _is_ignored = re.compile(
     r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
-    r"|forward|gather_function|_eval_dataloaders|_last_time_checked"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time"
 ).fullmatch
-"""Attributes that a framework sets again on its own, and a time that means nothing in another process."""
+"""Attributes that a framework sets again on its own, and times that mean nothing in another process."""
 _MISSING = object()
 
 
@@ -79,14 +79,17 @@ class Attributes:
         self._saved_modules = set(map(id, model.modules())) if model is not None else set()
         self._changed = set(always)
         self._generators: list[tuple[str, str, Any]] = []
+        self._data_owners: list[_Owner] = []
         self._initial: dict[str, Any] = {}
         for owner in self._owners():
             self._initial |= {f"{owner.path}.{key}": each for key, _, each in self._signatures(owner)}
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         state: dict[str, dict[str, Any]] = {}
-        self._generators = []
+        self._generators, self._data_owners = [], []
         for owner in self._owners():
+            if owner.is_data and _numbers_in(owner.members):
+                self._data_owners.append(owner)
             for key, value, signature in self._signatures(owner):
                 path = f"{owner.path}.{key}"
                 if path in self._changed or self._initial.get(path, _MISSING) != signature:
@@ -115,6 +118,20 @@ class Attributes:
             state.setdefault(owner, {})[key] = self._encode(key, generator)
         return state
 
+    def numbers(self) -> dict[str, dict[str, Any]]:
+        """Return all numbers of the datasets and collate functions that ``state_dict`` last found. Fast."""
+        return {owner.path: _numbers_in(_members(owner.value)) for owner in self._data_owners}
+
+    def with_numbers(
+        self, state: dict[str, dict[str, Any]], numbers: dict[str, dict[str, Any]]
+    ) -> dict[str, dict[str, Any]]:
+        """Add to an earlier state those of its ``numbers`` that have changed since."""
+        merged = dict(state)
+        for owner, own in numbers.items():
+            if changed := {key: each for key, each in own.items() if f"{owner}.{key}" in self._changed}:
+                merged[owner] = changed | state.get(owner, {})
+        return merged
+
     def load_state_dict(
         self, state: dict[str, dict[str, Any]], *, is_whole: bool = True, keeps: bool = True
     ) -> list[str]:
@@ -131,12 +148,13 @@ class Attributes:
                 saved = self._initial_scalars(owner) | saved
             lost += [f"{owner.path}.{key}" for key in self._load(owner, saved)]
         self._changed.update(f"{owner}.{key}" for owner, saved in state.items() for key in saved if keeps)
-        lost += [path for path in pending if not path.startswith(tuple(f"{each}." for each in lost))]
-        return sorted(set(lost))
+        prefixes = tuple(f"{each}." for each in (*lost, *pending))
+        return sorted({path for path in (*lost, *pending) if not path.startswith(prefixes)})
 
     def _load(self, owner: _Owner, saved: dict[str, Any]) -> Iterator[str]:
         keys = {str(key): key for key in owner.members}
-        live = {name: owner.members.get(keys.get(name)) for name in saved}
+        children = _children(owner.value)
+        live = {name: owner.members.get(keys.get(name), children.get(name)) for name in saved}
         objects = {name: each for name, each in saved.items() if type(each) is tuple and each[0] == OBJECT}
         lacks_object = any(live[name] is None for name in objects)
         for name, each in sorted(saved.items(), key=lambda item: item[0] == STATE_DICT):
@@ -170,7 +188,7 @@ class Attributes:
         try:
             return values.encode(value, copies=self._is_loader)
         except NotPlain:
-            return OBJECT, type(value).__name__, id(value) in self._followed
+            return OBJECT, type(value).__name__, id(value) in self._followed or isinstance(value, nn.Module)
 
     def _signatures(self, owner: _Owner) -> Iterator[tuple[str, Any, Any]]:
         for key, value in owner.members.items():
@@ -183,6 +201,8 @@ class Attributes:
                 yield str(key), value, id(value)
         value = owner.value
         if isinstance(value, nn.Module):
+            for name, child in () if owner.is_data else _children(value).items():
+                yield name, child, type(child)
             if id(value) in self._other_modules and (tensors := local_tensors(value)):
                 versions = [
                     internals.version_of(each) for each in tensors.values() if not each.is_inference()
@@ -220,7 +240,7 @@ class Attributes:
         yield _Owner(path, value, members, is_data)
         for key, each in parts.items():
             yield from self._visit(f"{path}.{key}", each, is_data, depth + 1, is_submodule=False)
-        for name, child in value.named_children() if isinstance(value, nn.Module) else ():
+        for name, child in _children(value).items():
             if id(child) not in self._followed:
                 yield from self._visit(f"{path}.{name}", child, is_data, depth, is_submodule=True)
 
@@ -257,6 +277,14 @@ def _members(value: Any) -> dict[Any, Any]:
         return {key: each for key, each in members.items() if not _is_ignored(key)}
     own = {key: members[key] for key in members if key not in _MODULE_INTERNALS and not _is_ignored(key)}
     return own | {key: members["_buffers"].get(key) for key in sorted(members["_non_persistent_buffers_set"])}
+
+
+def _children(value: Any) -> dict[str, nn.Module]:
+    return dict(value.named_children()) if isinstance(value, nn.Module) else {}
+
+
+def _numbers_in(members: dict[Any, Any]) -> dict[str, Any]:
+    return {str(key): each for key, each in members.items() if type(each) in (int, float)}
 
 
 def _assign(owner: Any, key: Any, value: Any) -> None:

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -37,12 +38,28 @@ _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
 
 
+@dataclass
+class Training:
+    """One call of a trainer.
+
+    Attributes:
+        options: the arguments of its ``Checkpointer``.
+        earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
+        steps: how far this one has come.
+    """
+
+    options: dict[str, Any]
+    earlier_steps: int
+    steps: int = 0
+
+
 class ObserverChoice:
     """``options`` are those of ``auto_prepare``. Nothing is read until the script creates a trainer."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = {name: value for name, value in options.items() if value is not None}
-        self._completed, self._is_training = 0, False
+        self._completed = self._steps = 0
+        self._is_training = self._was_interrupted = False
 
     @cached_property
     def _directory(self) -> Location | None:
@@ -67,17 +84,19 @@ class ObserverChoice:
         return is_possible and (not settings.is_elastic if was_observed is None else was_observed)
 
     @contextmanager
-    def next_training(self) -> Iterator[dict[str, Any] | None]:
-        """Yield the arguments of its ``Checkpointer``, or None if it is not saved."""
+    def next_training(self) -> Iterator[Training | None]:
+        """Yield None if the training is not saved."""
         if self._directory is None:
             _log.warning("ProcGuard auto-prepare saves nothing, and cannot resume; add --checkpoint-dir")
         if self._directory is None or self._is_training:  # a callback may train a model of its own
             yield None
             return
-        self._is_training = True
+        options = self._options | {"checkpoint_dir": str(self._directory_of(self._completed + 1))}
+        self._is_training = self._was_interrupted = True
         try:
-            yield self._options | {"checkpoint_dir": str(self._directory_of(self._completed + 1))}
-            self._completed += 1
+            yield (training := Training(options, self._steps))
+            self._completed, self._steps = self._completed + 1, self._steps + training.steps
+            self._was_interrupted = False
         finally:
             self._is_training = False
 
@@ -87,7 +106,9 @@ class ObserverChoice:
 
     def check_at_exit(self) -> None:
         """Fail if the script has skipped a training, since a later one has then resumed the wrong state."""
-        if self._completed and _was_observed(unused := self._directory_of(self._completed + 1)):
+        if not self._completed or self._was_interrupted:
+            return
+        if _was_observed(unused := self._directory_of(self._completed + 1)):
             _log.error(
                 "The script ran fewer trainings than before, and did not reach %s. ProcGuard tells trainings "
                 "apart by their order, so this result may be wrong. Let the script call each of them again "

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 
 from procguard.adapters.observers import values
+from procguard.adapters.observers.choice import Training
 from procguard.adapters.observers.position import DataPosition, for_other_ranks
 from procguard.adapters.observers.training import ObservedTraining, named_by_class, with_progress, wrap
 from procguard.adapters.torch.checkpointing.generators import generator_state, restore_generators
@@ -28,16 +29,16 @@ def is_training(trainer: Any, *_: Any, **__: Any) -> bool:
     return trainer.state.fn == "fit" and not trainer.fast_dev_run and not isinstance(trainer.strategy, own)
 
 
-def observe(run: Method, trainer: Any, options: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+def observe(run: Method, trainer: Any, plan: Training, *args: Any, **kwargs: Any) -> Any:
     """Call ``Trainer._run`` for ``fit``."""
     with ExitStack() as patches:
-        _Observer(trainer, options, patches)
+        _Observer(trainer, plan, patches)
         return run(trainer, *args, **kwargs)
 
 
 class _Observer:
-    def __init__(self, trainer: Any, options: Mapping[str, Any], patches: ExitStack) -> None:
-        self._trainer, self._options, self._patches = trainer, options, patches
+    def __init__(self, trainer: Any, plan: Training, patches: ExitStack) -> None:
+        self._trainer, self._plan, self._patches = trainer, plan, patches
         self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._position, self._saved = DataPosition(), dict[str, Any]()
         self._loaders_created: tuple[int, Any] = 0, None
@@ -77,14 +78,14 @@ class _Observer:
     def _begin_training(self, original: Method) -> None:
         original()
         trainer = self._trainer
-        known = [trainer, trainer.strategy, trainer.strategy.model, *trainer.loggers]
+        known = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
         # A logger chooses a new directory after a restart, in which the best checkpoints would not be.
         always = [
             f"{name}.dirpath" for name, each in self._roots().items() if each in trainer.checkpoint_callbacks
         ]
         attributes = {"roots": self._roots, "known": known, "always": always, "data": ("datamodule",)}
         self._training = ObservedTraining(
-            self._options, trainer.strategy.model, trainer.optimizers, attributes, self._read, self._load
+            self._plan, trainer.strategy.model, trainer.optimizers, attributes, self._read, self._load
         )
         self._patches.enter_context(self._training)
         self._total_batches = self._epochs.batch_progress.total.ready
@@ -94,6 +95,8 @@ class _Observer:
         callbacks = [each for each in trainer.callbacks if each is not trainer.progress_bar_callback]
         configs = enumerate(trainer.lr_scheduler_configs)
         return {
+            "trainer.optimizers": trainer.optimizers,
+            "trainer": trainer,
             "module": trainer.lightning_module,
             "datamodule": trainer.datamodule,
             "scaler": getattr(trainer.precision_plugin, "scaler", None),

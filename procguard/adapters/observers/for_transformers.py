@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
+from procguard.adapters.observers.choice import Training
 from procguard.adapters.observers.position import DataPosition, for_other_ranks
 from procguard.adapters.observers.training import ObservedTraining, named_by_class, with_progress, wrap
 from procguard.errors import UsageError
@@ -43,12 +44,12 @@ def is_training(
     return trial is None and not isinstance(trainer, own)
 
 
-def observe(train: Method, trainer: Any, options: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+def observe(train: Method, trainer: Any, plan: Training, *args: Any, **kwargs: Any) -> Any:
     """Call ``Trainer.train``. With ``auto_find_batch_size``, it may start its loop several times."""
 
     def run_loop(original: Method, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as patches:
-            _Observer(trainer, options, patches)
+            _Observer(trainer, plan, patches)
             return original(*args, **kwargs)
 
     path = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
@@ -72,8 +73,8 @@ def _unless_incomplete(path: Any, output_dir: str) -> Any:
 
 
 class _Observer:
-    def __init__(self, trainer: Any, options: Mapping[str, Any], patches: ExitStack) -> None:
-        self._trainer, self._options, self._patches = trainer, options, patches
+    def __init__(self, trainer: Any, plan: Training, patches: ExitStack) -> None:
+        self._trainer, self._plan, self._patches = trainer, plan, patches
         self._position, self._listening = DataPosition(), patches.enter_context(ExitStack())
         self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
         self._skipped = 0
@@ -111,7 +112,7 @@ class _Observer:
         attributes = {"roots": self._roots, "known": known, "data": ("data_collator",)}
         attributes["always"] = [f"trainer.{name}" for name in ALWAYS_RESTORED]
         self._training = ObservedTraining(
-            self._options, trainer.model_wrapped, [trainer.optimizer], attributes, self._read, self._load
+            self._plan, trainer.model_wrapped, [trainer.optimizer], attributes, self._read, self._load
         )
         self._patches.enter_context(self._training)
         self._step = trainer.state.global_step

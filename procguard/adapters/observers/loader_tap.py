@@ -14,9 +14,9 @@ import os
 import threading
 import weakref
 import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -114,8 +114,6 @@ class Tap:
             leaves = internals.tree_leaves(getattr(batch, "data", batch))
             self.check[1] = fingerprint(each for each in leaves[:4] if isinstance(each, torch.Tensor))
         self.yielded, self.total = self.yielded + 1, self.total + 1
-
-    def forget_old_moments(self) -> None:
         for number in [each for each in self._moments if 0 < each < self.yielded - LOOKAHEAD]:
             del self._moments[number]
 
@@ -128,24 +126,25 @@ class Tap:
         """
         skipped = 0 if ahead is None else max(0, self.yielded - ahead)
         moments = {number: each for number, each in self._moments.items() if not number or number >= skipped}
+        now = self.attributes.state_dict()
         workers = self._worker_states(skipped)
         return {
-            "start": _compact(self._start),
-            "moments": {number: _compact(each) for number, each in moments.items()},
+            "start": self._saved(self._start),
+            "moments": {number: self._saved(each) for number, each in moments.items()},
             "skipped": skipped,
             "placeholders": 0 if ahead is None else placeholders,
             "base_seed": self.base_seed,
-            "workers": workers,
+            "workers": {worker: self._saved(each) for worker, each in workers.items()},
             "lost_workers": self._lost_workers and (ahead is None or skipped < len(workers)),
             "check": list(self.check),
-            "now": self.attributes.state_dict(),
+            "now": now,
         }
 
     def state_between_passes(self, *, only_generators: bool) -> dict[str, Any]:
         plan = {"before": self.attributes.generators() if only_generators else self.attributes.state_dict()}
         if not self.is_persistent:
             return plan
-        workers = self._worker_states(self.yielded)
+        workers = {worker: self._saved(each) for worker, each in self._worker_states(self.yielded).items()}
         return plan | {"base_seed": self.base_seed, "workers": workers, "lost_workers": not self.is_exhausted}
 
     def before_workers_start(self) -> None:
@@ -165,7 +164,16 @@ class Tap:
 
     def _moment(self, *, is_whole: bool) -> dict[str, Any]:
         attributes = self.attributes.state_dict() if is_whole else self.attributes.generators()
-        return {"generators": self.generators.read(), "attributes": attributes}
+        return {
+            "generators": self.generators.read(),
+            "attributes": attributes,
+            "numbers": self.attributes.numbers(),
+        }
+
+    def _saved(self, moment: dict[str, Any]) -> dict[str, Any]:
+        """A callback may have changed a dataset since the moment, which neither a draw nor a worker saw."""
+        attributes = self.attributes.with_numbers(moment["attributes"], moment.get("numbers", {}))
+        return {"generators": _compact(moment)["generators"], "attributes": attributes}
 
     def _restore(self, moment: dict[str, Any] | None) -> None:
         if moment is not None:
@@ -205,6 +213,7 @@ class _Worker:
     def collate(self, samples: Any) -> tuple[Any, _WorkerState]:
         batch = self._collate(samples)
         state = {"generators": self._generators.read(), "attributes": self._attributes.state_dict()}
+        state["numbers"] = self._attributes.numbers()
         state["generators"].pop("cuda", None)
         return batch, _WorkerState(self._worker, _converted(_compact(state), to_arrays=True))
 
@@ -263,7 +272,7 @@ class _WorkerIterator(dataloader._MultiProcessingDataLoaderIter):  # type: ignor
         self._tap.base_seed = (self._tap.plan or {}).get("base_seed", drawn)
 
     def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
-        if not first_iter and (listener := _current_listener()):
+        if not first_iter and (listener := current_listener()):
             listener(self._tap)
         self._tap.begin_pass()
         super()._reset(loader, first_iter)
@@ -291,40 +300,17 @@ def _placeholder(tap: Tap) -> dict[str, Any]:
     return {}
 
 
-class OtherLoaders:
-    """Keeps a restart from changing the random numbers through an evaluation loader with persistent workers.
-
-    Such a loader draws a seed only in its first pass, which a restarted process has a second time.
-    """
-
-    started, started_before = Counter[str](), Counter[str]()
-
-    @classmethod
-    def begin_training(cls) -> None:
-        _install()
-        cls.started, cls.started_before = Counter(), Counter()
-
-    @classmethod
-    def iterator(cls, loader: DataLoader[Any], create: Callable[[Any], Any]) -> Any:
-        if not (loader.persistent_workers and loader.num_workers):
-            return create(loader)
-        name, own = f"{type(loader.dataset).__name__} {loader.batch_size}", loader.generator
-        with suppress(TypeError):
-            name += f" {len(loader)}"
-        cls.started[name] += 1
-        if cls.started_before.pop(name, 0) == 1:
-            loader.generator = torch.Generator()
-        try:
-            return create(loader)
-        finally:
-            loader.generator = own
-
-
 _taps = weakref.WeakKeyDictionary[Any, Tap]()
 _listeners: dict[tuple[int, int], Callable[[Tap], None] | None] = {}
 
 
-def _current_listener() -> Callable[[Tap], None] | None:
+def tap_of(loader: DataLoader[Any]) -> Tap:
+    if loader not in _taps:
+        _taps[loader] = Tap(loader)
+    return _taps[loader]
+
+
+def current_listener() -> Callable[[Tap], None] | None:
     return _listeners.get((os.getpid(), threading.get_ident()))
 
 
@@ -345,11 +331,9 @@ def _install() -> None:
     original = DataLoader._get_iterator
 
     def get_iterator(loader: DataLoader[Any]) -> Any:
-        if (listener := _current_listener()) is None:
-            return OtherLoaders.iterator(loader, original)
-        if loader not in _taps:
-            _taps[loader] = Tap(loader)
-        listener(tap := _taps[loader])
+        if (listener := current_listener()) is None:
+            return original(loader)
+        listener(tap := tap_of(loader))
         if not loader.num_workers:
             return _InProcessIterator(loader, tap)
         loader.check_worker_number_rationality()

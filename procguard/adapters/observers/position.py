@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cache
@@ -11,7 +10,8 @@ from itertools import islice
 from typing import Any
 
 from procguard.adapters.observers import values
-from procguard.adapters.observers.loader_tap import LOOKAHEAD, OtherLoaders, Tap, attributes_of, listening
+from procguard.adapters.observers.loader_tap import LOOKAHEAD, Tap, attributes_of, listening
+from procguard.adapters.observers.other_loaders import LOST_WORKERS, OtherLoaders
 from procguard.adapters.torch.checkpointing.generators import generator_state, restore_generators
 from procguard.client.progress import report_progress
 from procguard.system.logs import once_per_console
@@ -30,6 +30,7 @@ class DataPosition:
         self._plans: list[dict[str, Any]] = []
         self._start: dict[str, Any] | None = None
         self._attributes_of = cache(attributes_of)
+        self._others = OtherLoaders()
         self.is_finished = False
 
     def begin_epoch(self) -> None:
@@ -37,8 +38,6 @@ class DataPosition:
         self._start = generator_state()
 
     def fetching(self) -> AbstractContextManager[None]:
-        for tap in self._taps:
-            tap.forget_old_moments()
         return listening(self._add)
 
     def keep_only(self, is_used: Callable[[Tap], bool]) -> None:
@@ -62,14 +61,14 @@ class DataPosition:
             own = [
                 (values.encode(each.state_dict()), self._attributes_of(each).state_dict()) for each in loaders
             ]
-        others = dict(OtherLoaders.started_before | OtherLoaders.started)
+        others = self._others.state_dict(except_for=[*self._taps, *self._earlier])
         return {"batches": batches, "start": self._start, "plans": plans, "own": own, "others": others}
 
     def return_to(
         self, saved: dict[str, Any], loaders: Sequence[Any], iterate: Callable[[], Iterator[Any]]
     ) -> Iterator[Any]:
         """Return an iterator that continues at ``saved``. The caller restores the global generators."""
-        OtherLoaders.started_before = Counter(saved["others"])
+        self._others.load_state_dict(saved["others"])
         plans = saved["plans"]
         if saved["own"] is not None:
             for loader, (state, _) in zip(loaders, saved["own"], strict=True):
@@ -97,11 +96,7 @@ class DataPosition:
         has_workers = any(getattr(each, "num_workers", 0) for each in loaders)
         is_untapped = has_workers and saved.get("is_exact", True) and not plans
         if is_untapped or any(plan.get("lost_workers") for plan in plans):
-            _log.warning(
-                "The generators of the loader's workers cannot be restored, so any random augmentation "
-                "differs from a run without a restart. They can be for a plain DataLoader, unless it has "
-                "persistent workers and the script leaves a pass over it early"
-            )
+            _log.warning(LOST_WORKERS, "the training loader")
         return iterator
 
     def _replay(
@@ -130,7 +125,8 @@ def for_other_ranks(saved: dict[str, Any], batches: int) -> dict[str, Any]:
         for plan in saved["plans"]
         if "start" in plan
     ]
-    return saved | {"batches": batches, "plans": plans, "own": None, "is_exact": False}
+    others = {"plans": {}, "reused": []}
+    return saved | {"batches": batches, "plans": plans, "own": None, "others": others, "is_exact": False}
 
 
 def _is_stateful(loader: Any) -> bool:

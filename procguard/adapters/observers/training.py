@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -13,9 +13,8 @@ import torch
 from torch import nn
 
 from procguard.adapters.observers.attributes import Attributes
-from procguard.adapters.observers.choice import LOOP_KEY
+from procguard.adapters.observers.choice import LOOP_KEY, Training
 from procguard.adapters.observers.ddp_state import DdpState
-from procguard.adapters.observers.loader_tap import OtherLoaders
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
 from procguard.adapters.torch.checkpointing.engines import engine_state, local_tensors
@@ -55,7 +54,7 @@ class ObservedTraining(Checkpointer):
     """Saves a framework's training. The constructor loads the newest state, and ``returning`` completes that.
 
     Args:
-        options: keyword arguments of ``Checkpointer``.
+        training: this training's options, and its place among those of the script.
         attributes: the arguments of ``Attributes``, for everything except the model and the optimizers.
         read_loop, load_loop: get and set the loop's own counters and its ``DataPosition``.
 
@@ -65,7 +64,7 @@ class ObservedTraining(Checkpointer):
 
     def __init__(
         self,
-        options: Mapping[str, Any],
+        training: Training,
         model: nn.Module,
         optimizers: Sequence[Any],
         attributes: dict[str, Any],
@@ -74,6 +73,7 @@ class ObservedTraining(Checkpointer):
     ) -> None:
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
+        self._training = training
         self._module, self._lost = model, list[str]()
         self._resumed: Resumed | None = None
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
@@ -83,14 +83,13 @@ class ObservedTraining(Checkpointer):
         known = [*optimizers, *self._optimizers, *attributes.pop("known")]
         self._attributes = Attributes(model=model, known=known, **attributes)
         self._ddp = DdpState(model)
-        OtherLoaders.begin_training()
         state = {
             "ddp": self._ddp,
             "trainable": _state(self._read_trainable, self._load_trainable),
             "attributes": _state(self._attributes.state_dict, self._load_attributes),
             LOOP_KEY: _state(read_loop, load_loop),
         }
-        super().__init__(model=model, optimizer=own or None, state=others | state, **options)
+        super().__init__(model=model, optimizer=own or None, state=others | state, **training.options)
         self._copies_in_background = False  # a callback may change the weights through ``.data``
 
     @property
@@ -102,6 +101,10 @@ class ObservedTraining(Checkpointer):
         self._ddp.step_ended()
         self._step = max(self._step, step - 1)
         self.end_step()
+
+    def _report_step(self) -> None:
+        self._training.steps = self._step
+        report_progress(self._training.earlier_steps + self._step)
 
     @contextmanager
     def repeating_hooks(self) -> Iterator[None]:
@@ -129,8 +132,9 @@ class ObservedTraining(Checkpointer):
         if self._lost:
             _log.warning(
                 "These attributes had changed during training, and cannot be restored: %s. If training "
-                "depends on them, create them before it starts, or give their class state_dict() and "
-                "load_state_dict()",
+                "depends on them, its result differs from a run without a restart. Create such objects "
+                "before training starts and change them in place, or keep them in an object that has "
+                "state_dict() and load_state_dict()",
                 ", ".join(self._lost),
             )
 
@@ -141,6 +145,7 @@ class ObservedTraining(Checkpointer):
         if LOOP_KEY not in resumed.state["state"]:
             raise UsageError("a Checkpointer or a Manager wrote it, not --auto-prepare")
         super()._load(resumed)
+        self._training.steps = self._step
         self._resumed, self._loaded_weights = resumed, self._weights_signature()
 
     def _weights_signature(self) -> int:

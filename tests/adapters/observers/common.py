@@ -61,7 +61,7 @@ class Augmented(Dataset):
 
     def __init__(self, length=SAMPLES, log=None):
         self.rows = torch.randn(length, 4, generator=torch.Generator().manual_seed(length))
-        self.own, self.log = np.random.default_rng(1), log
+        self.own, self.log, self.noise = np.random.default_rng(1), log, 0.1
 
     def __len__(self):
         return len(self.rows)
@@ -71,7 +71,7 @@ class Augmented(Dataset):
             with open(f"{self.log}-{rank()}", "a") as file:
                 print(index, file=file)
         noise = torch.rand(()) + random.random() + np.random.rand() + self.own.random()
-        return {"x": self.rows[index] + noise / 9, "labels": self.rows[index].sin().sum()}
+        return {"x": self.rows[index] + noise * self.noise, "labels": self.rows[index].sin().sum()}
 
 
 class Stream(IterableDataset):

@@ -45,6 +45,11 @@ class Model(lightning.LightningModule):
 
     def on_train_epoch_end(self):
         self.epoch_losses.append(self.trainer.callback_metrics["loss"].item())
+        if "edits" in features and self.current_epoch == 0:
+            self.trainer.gradient_clip_val, self.trainer.accumulate_grad_batches = 0.01, 3
+        if "replaces" in features and self.current_epoch == 0:
+            self.network.middle[1] = torch.nn.Identity()
+            self.trainer.optimizers = [torch.optim.AdamW(self.parameters(), 0.1)]
 
     def train_dataloader(self):
         if "stream" in features:
@@ -60,6 +65,8 @@ class Model(lightning.LightningModule):
         )
 
     def val_dataloader(self):
+        if "persistent" in features:
+            return DataLoader(common.Augmented(32), 4, **workers)
         return DataLoader([{"x": row, "labels": row.sum()} for row in common.Augmented(8).rows], 4, **workers)
 
     def configure_optimizers(self):
@@ -115,7 +122,6 @@ trainer = lightning.Trainer(
     max_epochs=int(os.environ.get("EPOCHS", "3")),
     accumulate_grad_batches=1 if features & {"gan", "fsdp1"} else 2,
     val_check_interval=4,
-    num_sanity_val_steps=0 if "persistent" in features else 2,
     reload_dataloaders_every_n_epochs=2 * ("reload" in features),
     use_distributed_sampler="sampler" not in features,
     callbacks=callbacks,
@@ -130,6 +136,7 @@ common.write_result(
     model,
     steps=trainer.global_step,
     epochs=[model.epochs_begun, model.epoch_losses],
+    score=trainer.callback_metrics["score"].item(),
     best=best and [os.path.relpath(best), Path(best).exists()],
 )
 trainer.strategy.barrier()

@@ -53,3 +53,29 @@ def test_an_observed_directory_stays_observed_or_is_rejected(tmp_path, monkeypat
     assert ObserverChoice({"checkpoint_dir": tmp_path}).is_chosen
     with pytest.raises(UsageError, match="holds a job without replicas"):
         assert ObserverChoice({"checkpoint_dir": tmp_path, "min_replica_size": 2}).is_chosen
+
+
+def train(choice, steps):
+    loop = SimpleNamespace(state_dict=dict, load_state_dict=print)
+    with (
+        choice.next_training() as training,
+        Checkpointer(**training.options, state={LOOP_KEY: loop}) as saver,
+    ):
+        saver.end_step()
+        if not steps:
+            raise SystemExit(143)
+        training.steps = steps
+    return training.earlier_steps
+
+
+def test_the_steps_of_trainings_add_up_and_only_a_skipped_training_is_an_error(tmp_path, monkeypatch):
+    monkeypatch.setattr("os._exit", (codes := []).append)
+    stopped, shortened = (ObserverChoice({"checkpoint_dir": tmp_path}) for _ in range(2))
+    assert [train(stopped, 30), train(stopped, 5)] == [0, 30]
+    with pytest.raises(SystemExit):
+        train(stopped, 0)
+    stopped.check_at_exit()
+    assert codes == []
+    train(shortened, 30)
+    shortened.check_at_exit()
+    assert codes == [2]

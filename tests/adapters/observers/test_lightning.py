@@ -24,7 +24,7 @@ def server():
     "features",
     [
         *("old-package", "gan", "swa", "fsdp1", "fsdp2", "workers", "workers persistent", "reload"),
-        *("sampler", "sampler workers", "stream", "stateful", "combined"),
+        *("sampler", "sampler workers", "stream", "stateful", "combined", "edits"),
     ],
 )
 def test_faults_change_nothing(features, job, server):
@@ -42,3 +42,10 @@ def test_another_number_of_ranks_continues_and_a_finished_job_can_be_extended(fe
     assert (result[0]["steps"], result[0]["epochs"][0]) == (6 + 2 + 7 + 11, 3)
     assert world.result("job", 1, OBSERVE="run") == result
     assert world.result("job", 1, OBSERVE="run", EPOCHS=4)[0]["steps"] == result[0]["steps"] + 11
+
+
+def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
+    world = World(job, server, "lightning", "replaces")
+    assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:15") == [143, 143]
+    world.result("job", OBSERVE="run")
+    assert "cannot be restored: module.network.middle.1, trainer.optimizers.0." in world.output

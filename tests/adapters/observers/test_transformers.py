@@ -21,7 +21,10 @@ def server():
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "features",
-    ["edits", "workers", "workers persistent", "stream", "stream workers", "best", "best native", "twice"],
+    [
+        *("edits", "edits workers", "edits workers persistent", "stream", "stream workers"),
+        *("best", "best native", "twice"),
+    ],
 )
 def test_faults_change_nothing(features, job, server):
     world = World(job, server, "transformers", features)

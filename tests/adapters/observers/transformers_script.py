@@ -44,6 +44,8 @@ class MovingAverage(TrainerCallback):
         self.updates += 1
         if not stage:
             self.average.weight.data.lerp_(model.last.weight.data, 1 / self.updates)
+        if "edits" in features:  # a batch that was loaded ahead, or by a worker, does not see this
+            trainer.train_dataset.noise += 0.01
         if "unrestorable" in features:
             self.file = open(os.devnull)  # noqa: SIM115
 
@@ -70,7 +72,7 @@ trainer = Trainer(
     model,
     arguments,
     train_dataset=common.Stream() if "stream" in features else common.Augmented(log="loaded"),
-    eval_dataset=[{"x": row, "labels": row.sum()} for row in common.Augmented(24).rows],
+    eval_dataset=common.Augmented(24),
     callbacks=[average, *[EarlyStoppingCallback(2, 10.0)] * ("best" in features)],
 )
 last = get_last_checkpoint("output") if "native" in features and Path("output").exists() else None

@@ -170,7 +170,7 @@ class Checkpointer:
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._step, self._is_updating = self._step + 1, False
-        report_progress(self._step)
+        self._report_step()
         self._settings.report()
         self._ctrl_c.step_ended()
         self._snapshots.vote(self._step, wants_stop=self._wants_stop or self._ctrl_c.is_pending)
@@ -229,6 +229,9 @@ class Checkpointer:
         else:
             self._close(has_failed=True)
             self._ctrl_c.raise_if_pending()
+
+    def _report_step(self) -> None:
+        report_progress(self._step)
 
     def _at_exit(self) -> None:
         self._close(has_failed=hasattr(sys, "last_value"), waits=False)
