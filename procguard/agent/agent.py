@@ -426,7 +426,9 @@ class LocalElasticAgent:
         """Return why stopping workers that only seem to hang could fail the job, or an empty string."""
         if self._supervisor.has_job_ended:
             return "the job has ended"
-        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts or self._lacks_snapshot()
+        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts or self._lacks_snapshot(
+            has_stepped
+        )
         if is_at_limit or not self._supervisor.has_restart_left(has_stepped=has_stepped):
             return "--max-restarts allows no further restart"
         if not self._options.diagnosis_enabled:
@@ -435,11 +437,11 @@ class LocalElasticAgent:
             return "this --rdzv-backend does not report the progress of other nodes"
         return ""
 
-    def _lacks_snapshot(self) -> bool:
+    def _lacks_snapshot(self, has_stepped: bool) -> bool:
         """Return whether a restart that the user did not ask for would train from the beginning."""
         if not self._supervisor.restarts_need_snapshot or self._state.round.number > 1:
             return False
-        return not self._runner.snapshots.has_saved(has_stepped=self._step_watch.last_step is not None)
+        return not self._runner.snapshots.has_saved(has_stepped=has_stepped)
 
     def _step(self, event: core.Event) -> None:
         ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))
@@ -471,7 +473,7 @@ class LocalElasticAgent:
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
-            case core.ReportFailure() if self._lacks_snapshot():
+            case core.ReportFailure() if self._lacks_snapshot(self._step_watch.last_step is not None):
                 self._inbox.put(core.FailureReported(may_restart=False))
             case core.ReportFailure():
                 self._calls.report_failure(effect.text)

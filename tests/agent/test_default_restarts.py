@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 STARTS = "import os\nprint(file=open('starts', 'a'), flush=True)\n"
@@ -12,6 +14,18 @@ with Checkpointer(state={{"own": SimpleNamespace(state_dict=dict, load_state_dic
     if not checkpointer.step:
         checkpointer.end_step()
     os._exit(7)
+"""
+LONG_STEP = """
+from procguard.agent.command_line.cli import main
+from procguard.agent.watch.step_watch import StepWatch
+
+def check(self, *arguments, original=StepWatch.check):
+    with self._lock:  # as in the warning about a long step
+        print("obstacle:", self._obstacle(), flush=True)
+    return original(self, *arguments)
+
+StepWatch.check = check
+main()
 """
 BUILDS = f"""{STARTS}
 from torch.utils.file_baton import FileBaton
@@ -45,3 +59,11 @@ def test_a_restart_takes_over_the_lock_of_an_interrupted_build(job):
     pytest.importorskip("torch")
     assert starts_of(job, BUILDS, "--max-restarts=1", code=0) == 2
     assert not (job.directory / "lock").exists()
+
+
+def test_a_hang_before_the_first_snapshot_is_no_reason_to_restart(job):
+    launcher = (sys.executable, "-c", LONG_STEP)
+    running = job.launch("import time; time.sleep(1000)", "--checkpoint-dir=run", launcher=launcher)
+    running.expect("obstacle: --max-restarts allows no further restart")
+    running.terminate()
+    assert running.wait() == 143

@@ -98,7 +98,7 @@ class ProcGuardTrainer(BaseTrainer):
         UsageError: From ``train``, if the configuration is not supported.
     """
 
-    _has_peers = False
+    _has_peers = _was_stopped = False
     _matches_torchrun = False
     """Whether to train on the batches of a ``torchrun`` job with the launched number of ranks.
 
@@ -185,6 +185,7 @@ class ProcGuardTrainer(BaseTrainer):
             self.args.dataloader_persistent_workers = persistent
             self.accelerator.__dict__.pop("prepare_data_loader", None)
             self._late_commit.close()
+            self._was_stopped = manager.should_stop() and self.state.global_step < self.state.max_steps
             manager.shutdown()
             self._manager = self._reducer = None
             del self._writer
@@ -506,6 +507,8 @@ class ProcGuardTrainer(BaseTrainer):
         if _internal_call or not self._has_peers:
             super().save_model(output_dir, _internal_call)
             return
+        if self._was_stopped and not self._is_checkpoint_writer:
+            return  # the job may have continued, and these weights must not replace later ones
         with replacing_files(Path(output_dir or self.args.output_dir)) as directory:
             super().save_model(str(directory), True)
         if self.args.push_to_hub and self._is_checkpoint_writer:

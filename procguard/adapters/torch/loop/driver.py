@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
-from procguard.adapters.torch.loop.guesses import loop_start, may_be_epoch_counter
+from procguard.adapters.torch.loop.guesses import loop_start, may_be_epoch_counter, running_loop_lines
 from procguard.adapters.torch.loop.position import Counting, LoopStart
 from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
 from procguard.client.step.train_state import TrainState
@@ -44,7 +44,7 @@ class LoopDriver:
         self._manager, self._read_state = manager, read_state
         self._loop = loop_of(manager)
         self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
-        self._has_reported_end = False
+        self._has_reported_end, self._outer_loops = False, running_loop_lines()
         self._peer_finished = threading.Condition()
 
     def _committed_step(self) -> int:
@@ -116,7 +116,7 @@ class LoopDriver:
     def epochs_skipped(self, epoch: int) -> int | None:
         """At the first pass, return how many epochs the script's loop has skipped, if its variable tells."""
         state = self._read_state()
-        if (start := loop_start()) is None:
+        if (start := loop_start(self._outer_loops)) is None:
             return None
         if epoch == 0 and state.loop_start is None:
             state.loop_start = start

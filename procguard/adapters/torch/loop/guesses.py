@@ -186,10 +186,17 @@ def _only_logs(getter: str) -> bool:
     return not stores and any(isinstance(each, ast.Attribute) and each.attr == getter for each in nodes)
 
 
-def loop_start() -> LoopStart | None:
-    """Return the values of the script's epoch loops, if all are ``for`` loops over integers or literals."""
+def running_loop_lines() -> set[int]:
+    return {each.lineno for each in _running_loops()}
+
+
+def loop_start(outside: set[int]) -> LoopStart | None:
+    """Return the values of the script's epoch loops, if all are ``for`` loops over integers or literals.
+
+    The loops on the lines ``outside`` were running before the job was joined, so they count its runs.
+    """
     (loops, names), values = _epoch_loops(), []
-    for loop in loops:
+    for loop in [each for each in loops if each is None or each.lineno not in outside]:
         if not isinstance(loop, ast.For) or _exits_at_position(loop, names) or _hides_loop(loop):
             return None
         target = loop.target.elts[-1] if isinstance(loop.target, ast.Tuple) else loop.target
@@ -203,7 +210,9 @@ def loop_start() -> LoopStart | None:
 
 def _hides_loop(loop: ast.For) -> bool:
     """Return whether the loop over epochs may be on the running line, and look like one over batches."""
-    running = next(each[0] for each, _ in internals.script_statements() if loop in each)
+    frames = (statements for statements, _ in internals.script_statements())
+    # Two parses of a file have different nodes.
+    running = next((each[0] for each in frames if any(one.lineno == loop.lineno for one in each)), loop)
     is_one_line = isinstance(running, ast.For) and running.body[0].lineno == running.lineno
     return is_one_line or isinstance(getattr(running, "value", None), ast.ListComp)
 
