@@ -55,7 +55,6 @@ PURE = {
     "agent.diagnosis.root_cause",
     "agent.diagnosis.blockages",
     "agent.diagnosis.wording",
-    "agent.replicas.budget",
     "agent.replicas.core",
     "agent.replicas.layout",
     "agent.warm.packages",

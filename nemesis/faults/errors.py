@@ -7,11 +7,10 @@ import time
 from nemesis import processes
 from nemesis.directory import Action, Order
 from nemesis.faults.registry import Position, fault
-from nemesis.faults.services import AGENT
 from nemesis.job import Job
 
-NO_AGENT_S = 3.0
-"""A replica without an agent for this long is not being restarted."""
+NO_PROCESS_S = 3.0
+"""A replica without a process for this long is not being restarted."""
 
 
 def _raise_once(job: Job, action: Action) -> None:
@@ -47,9 +46,9 @@ def exception_always(job: Job) -> None:
 
     def stays_down() -> bool:
         nonlocal seen_at
-        if processes.find(AGENT, replica):
+        if processes.find(replica=replica):
             seen_at = time.monotonic()
-        return time.monotonic() - seen_at > NO_AGENT_S
+        return time.monotonic() - seen_at > NO_PROCESS_S
 
     job.wait(stays_down, f"the crash loop of replica {replica} to end", poll_s=0.5)
 

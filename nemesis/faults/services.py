@@ -1,4 +1,4 @@
-"""Faults that terminate agents and lighthouses, each of which must be replaced."""
+"""Faults that terminate the lighthouse, which must be replaced."""
 
 from __future__ import annotations
 
@@ -8,30 +8,6 @@ from nemesis import processes
 from nemesis.faults.registry import fault
 from nemesis.job import Job
 from nemesis.observed_job import Abandoned
-
-AGENT = "procguard.agent"
-
-
-@fault(restarts=1)
-def agent(job: Job) -> None:
-    """SIGKILL a replica's agent."""
-    job.expect_blame(_terminate_agent(job, signal.SIGKILL))
-
-
-@fault(restarts=1)
-def agent_term(job: Job) -> None:
-    """SIGTERM a replica's agent, as ``kill PID`` does."""
-    _terminate_agent(job, signal.SIGTERM)
-
-
-def _terminate_agent(job: Job, number: int) -> int:
-    replica = job.victim()
-    if not (agents := sorted(processes.find(AGENT, replica))):
-        raise Abandoned(f"replica {replica} has no process that runs {AGENT}")
-    job.episode.killed.add(replica)
-    processes.send(number, [job.random.choice(agents)])
-    job.wait_for_restart(replica)
-    return replica
 
 
 @fault()

@@ -7,8 +7,7 @@
 actions. Background threads make the blocking rendezvous calls, and enqueue worker exits, membership changes
 and signals.
 
-A *round* is one attempt to run the workers, from a rendezvous until the workers exit or are stopped. The
-*supervisor* is an optional parent process that restarts this agent.
+A *round* is one attempt to run the workers, from a rendezvous until the workers exit or are stopped.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ from procguard.agent.files.event_lines import EventLines
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.files.run_record import RunRecord, open_run_directory
 from procguard.agent.hosting.thread import recording
+from procguard.agent.link import STDERR_FD, GroupLink
 from procguard.agent.narration.account import Account
 from procguard.agent.preparation import Preparation
 from procguard.agent.readiness import Readiness
-from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.results import RoundState
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.spec import (
@@ -55,6 +54,7 @@ from procguard.agent.spec import (
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.torch_compat.rendezvous import TorchRendezvous
 from procguard.agent.warm.packages import package_patterns
+from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.liveness import Hang
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_monitor import WorkerMonitor
@@ -145,6 +145,8 @@ class LocalElasticAgent:
         warm_restart: bool | Sequence[str] = False,
         auto_prepare: bool = False,
         builtin_checks: bool = True,
+        _link: GroupLink | None = None,
+        _standby: Standby | None = None,
     ) -> None:
         preload = package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()
         self._options = AgentOptions(
@@ -161,7 +163,8 @@ class LocalElasticAgent:
         )
         self.diagnosis = Diagnosis()
         """The root cause across all nodes, after a failed run."""
-        self._supervisor = SupervisorLink.from_environment(os.environ)
+        self._link, self._standby = _link or GroupLink(), _standby
+        environment = self._link.environment
         self._logs, self._health_check_server = logs_specs or DefaultLogsSpecs(), health_check_server
         has_log_dir = _run_directory_specs(self._logs).log_dir not in (None, os.devnull)
         if self._options.on_agent_death == "keep" and not (run_id and has_log_dir):
@@ -176,14 +179,14 @@ class LocalElasticAgent:
         self._is_forwarded |= {signal_number(name, "forward_signals"): True for name in forward_signals}
         """Maps each handled signal to True if it is forwarded to the workers without stopping the agent."""
         self._step_watch = StepWatch(
-            progress_timeout, stalled_restarts, allow_rollback=self._supervisor.is_present
+            progress_timeout, stalled_restarts, allow_rollback=bool(self._link.replica)
         )
         self._step_watch.restart_obstacle = self._restart_obstacle
-        self._readiness = Readiness(node_check, node_check_timeout, os.environ)
+        self._readiness = Readiness(node_check, node_check_timeout, environment)
         self._hardware = None
         if builtin_checks:
             self._hardware = Hardware(
-                os.environ, spec.local_world_size, self._readiness.commands, node_check_timeout
+                environment, spec.local_world_size, self._readiness.commands, node_check_timeout
             )
         self._state, self._core = RoundState(WorkerGroup(spec)), AgentCore()
         self._inbox: Queue[object] = Queue()
@@ -228,10 +231,11 @@ class LocalElasticAgent:
         with contextlib.ExitStack() as stack:
             record = self._open(stack)
             with stop_signals(self._on_signal, self._is_forwarded):
+                self._link.receive_signals(self._on_signal)
                 self._begin(record)
                 while self._outcome is None:
                     self._monitor.check(is_round_active=self._core.phase in (Phase.RUNNING, Phase.FINISHED))
-                    self._supervisor.report(self._state.round.number, self._step_watch.last_step)
+                    self._link.report(self._state.round.number, self._step_watch.last_step)
                     timeout_s = min(
                         self._step_watch.interval_s, self._log_long_wait(), self._save_if_waiting()
                     )
@@ -252,22 +256,34 @@ class LocalElasticAgent:
         )
         directory = self._directory.path if self._directory else None
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
-        events = self._events = EventLines(directory, spec.event_log_handler, common)
+        console_fd = self._link.streams[STDERR_FD] if spec.event_log_handler == "console" else None
+        events = self._events = EventLines(directory, console_fd, common)
         stack.callback(events.close)
         self._account = Account.current()
-        if not self._supervisor.is_present:
+        if not self._link.replica:
             self._account.recorder = stack.enter_context(
                 recording(
-                    str(CHECKPOINT_DIR.read(os.environ) or ""),
+                    str(CHECKPOINT_DIR.read(self._link.environment) or ""),
                     is_writer=lambda: state.round.number > 0 and state.round.group_rank == 0,
                 )
             )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
         self._monitor = WorkerMonitor(
-            options, state, self._step_watch, directory, exchange_values, events, post, self._account, stack
+            options,
+            state,
+            self._step_watch,
+            directory,
+            exchange_values,
+            events,
+            post,
+            self._account,
+            self._link.environment,
+            stack,
         )
-        preparation = Preparation(spec, self._logs, directory, self._run_id, self._monitor.hook, stack)
-        self._runner = WorkerRunner(options, state, preparation, events, post, stack)
+        preparation = Preparation(
+            spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
+        )
+        self._runner = WorkerRunner(options, state, preparation, events, post, self._standby, stack)
         if self._health_check_server:
             self._health_check_server.start()
             stack.callback(self._health_check_server.stop)
@@ -299,7 +315,7 @@ class LocalElasticAgent:
         if self._hardware is None:
             return None
         rendezvous = self._rendezvous if isinstance(self._rendezvous, LighthouseRendezvous) else None
-        job, investigator = find_job(rendezvous, self._supervisor.job_nodes), self._monitor.investigator
+        job, investigator = find_job(rendezvous, self._link), self._monitor.investigator
         return NodeChecks(
             self._hardware, self._readiness.commands, job, rendezvous, investigator.lacks_culprit
         )
@@ -307,7 +323,7 @@ class LocalElasticAgent:
     def _finish(self, outcome: Outcome) -> None:
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._runner.snapshots.stop_requested
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
-        self._supervisor.report(
+        self._link.report(
             self._state.round.number, self._step_watch.last_step, has_final_result=has_final_result
         )
         if outcome.ending is OutcomeKind.FAILED:
@@ -369,7 +385,7 @@ class LocalElasticAgent:
 
     def _on_signal(self, number: int) -> None:
         """Runs on the signal-handling thread."""
-        if self._is_forwarded[number]:
+        if self._is_forwarded.get(number):
             self._runner.workers.signal(number)
         else:
             self._inbox.put(core.Signaled(number))
@@ -420,16 +436,15 @@ class LocalElasticAgent:
         if reason or not self._state.round.number:
             return reason
         has_failed = round_.restart_count > self.restart_count
-        return self._supervisor.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
+        return self._link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
 
     def _restart_obstacle(self, has_stepped: bool) -> str:
         """Return why stopping workers that only seem to hang could fail the job, or an empty string."""
-        if self._supervisor.has_job_ended:
+        if self._link.has_job_ended:
             return "the job has ended"
-        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts or self._lacks_snapshot(
-            has_stepped
-        )
-        if is_at_limit or not self._supervisor.has_restart_left(has_stepped=has_stepped):
+        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts
+        has_budget = self._link.has_restart_left(has_stepped=has_stepped)
+        if is_at_limit or not has_budget or self._lacks_snapshot(has_stepped):
             return "--max-restarts allows no further restart"
         if not self._options.diagnosis_enabled:
             return "--diagnosis is off"
@@ -439,7 +454,7 @@ class LocalElasticAgent:
 
     def _lacks_snapshot(self, has_stepped: bool) -> bool:
         """Return whether a restart that the user did not ask for would train from the beginning."""
-        if not self._supervisor.restarts_need_snapshot or self._state.round.number > 1:
+        if not self._link.restarts_need_snapshot or self._state.round.number > 1:
             return False
         return not self._runner.snapshots.has_saved(has_stepped=has_stepped)
 
@@ -467,9 +482,9 @@ class LocalElasticAgent:
                 self._start(effect.round)
             case core.StopWorkers():
                 self._stop(effect)
-            case core.KillWorkers() if not self._supervisor.is_present:
-                # A second stop signal normally kills the workers. A supervised agent ignores the second
-                # signal, because the supervisor may have forwarded a duplicate of the scheduler's signal.
+            case core.KillWorkers() if not self._link.replica:
+                # A second stop signal normally kills the workers. A replica's agent may get one signal
+                # twice, so the launcher counts the signals instead.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
@@ -491,7 +506,7 @@ class LocalElasticAgent:
     def _start(self, round_: Round) -> None:
         self._runner.begin_round(round_)
         self._monitor.begin_round()
-        self._supervisor.set_stop_reason(None)
+        self._link.set_stop_reason(None)
         self._write_record()
         self._runner.start(self._calls.worker_environment, self._monitor.liveness.worker_environment)
 
@@ -503,7 +518,7 @@ class LocalElasticAgent:
                 self._state.pids, stop.reason, has_failed=has_failed
             )
         self._state.record_stop_time(time.time())
-        self._supervisor.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
+        self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
         self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
         self._runner.stop(stop, began_at)
 

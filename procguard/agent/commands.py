@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryFile
 
@@ -20,7 +20,8 @@ KILL_TIMEOUT_S = 2.0
 class CommandRunner:
     """Runs subprocesses with a timeout. Only ``stop`` is thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, environment: Mapping[str, str] | None = None) -> None:
+        self._environment = environment
         self._processes: set[subprocess.Popen[bytes]] = set()
         self._is_stopped = threading.Event()
 
@@ -48,7 +49,12 @@ class CommandRunner:
         """Start a program, and kill it at the end of the block. Raises ``OSError``."""
         with fork_lock:
             process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output_fd, stderr=output_fd, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output_fd,
+                stderr=output_fd,
+                env=self._environment,
+                start_new_session=True,
             )
         self._processes.add(process)
         try:

@@ -7,26 +7,29 @@ The API mirrors ``torch.distributed.launcher.api``.
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from math import inf
 from typing import Any, Literal
 
 from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
 from procguard.agent.endpoints import Mode, Plan, RendezvousOptions
-from procguard.agent.failures import report
+from procguard.agent.failures import launcher_exit_code, report, root_cause
+from procguard.agent.files.error_files import propagate_error
 from procguard.agent.files.logs import DefaultLogsSpecs
-from procguard.agent.hosting.thread import set_variable
+from procguard.agent.link import GroupLink
+from procguard.agent.narration.account import Account
 from procguard.agent.nodes import choose_plan, join_job
 from procguard.agent.spec import Entrypoint, OnAgentDeath, RunResult, WorkerSpec
 from procguard.agent.torch_compat import plugins
+from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import AgentError, ChildFailedError, UsageError
 from procguard.snapshots.storage.locations import absolute
+from procguard.system.text import printable_lines
 
 CHECKPOINT_DIR_VARIABLE = "PROCGUARD_CHECKPOINT_DIR"
 TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
@@ -102,38 +105,52 @@ class elastic_launch:
     def __call__(self, *arguments: Any) -> dict[int, Any]:
         names = [each.name for each in fields(LaunchConfig) if hasattr(self._config, each.name)]
         config = LaunchConfig(**{name: getattr(self._config, name) for name in names})
-        if config.node_rank is None and "rank" in config.rdzv_configs:
-            config.node_rank = int(config.rdzv_configs["rank"])
-        job = RendezvousOptions(
-            config.run_id,
-            (config.min_nodes, config.max_nodes),
-            config.nproc_per_node,
-            config.max_restarts,
-            config.rdzv_endpoint,
-            config.rdzv_configs,
-            config.node_rank,
-            config.master_addr,
-            config.master_port,
-            config.local_addr,
-            config.rdzv_backend,
-            absolute(config.checkpoint_dir) if config.checkpoint_dir else "",
-            tuple(word for word in arguments if isinstance(word, str)),
-        )
-        with ExitStack() as stack:
-            if job.checkpoint_dir:
-                stack.enter_context(set_variable(CHECKPOINT_DIR_VARIABLE, job.checkpoint_dir))
-            if config.min_nodes != config.max_nodes:
-                stack.enter_context(set_variable("PROCGUARD_ELASTIC", "1"))
-            with report_healthy(os.environ):
-                plan, rendezvous = choose_plan(job, os.environ), None
-                if plan.mode is Mode.TORCH:
-                    rendezvous = plugins.rendezvous_backend(job)
-                elif plan.mode is not Mode.SINGLE:
-                    rendezvous = stack.enter_context(join_job(job, plan, os.environ))
-            values = _run(config, self._entrypoint, arguments, rendezvous, plan)
-            if plan.mode is Mode.TORCH and rendezvous is not None:
-                rendezvous.shutdown()
-            return values
+        return run_group(config, self._entrypoint, arguments, GroupLink())
+
+
+def config_variables(config: LaunchConfig) -> dict[str, str]:
+    """Return the environment variables through which the workers learn the job's options."""
+    variables = {CHECKPOINT_DIR_VARIABLE: absolute(config.checkpoint_dir)} if config.checkpoint_dir else {}
+    return variables | ({"PROCGUARD_ELASTIC": "1"} if config.min_nodes != config.max_nodes else {})
+
+
+def run_group(
+    config: LaunchConfig,
+    entrypoint: Entrypoint,
+    arguments: tuple[Any, ...],
+    link: GroupLink,
+    standby: Standby | None = None,
+) -> dict[int, Any]:
+    """Join the rendezvous and run this node's workers of one ``torch.distributed`` world."""
+    if config.node_rank is None and "rank" in config.rdzv_configs:
+        config = replace(config, node_rank=int(config.rdzv_configs["rank"]))
+    job = RendezvousOptions(
+        config.run_id,
+        (config.min_nodes, config.max_nodes),
+        config.nproc_per_node,
+        config.max_restarts,
+        config.rdzv_endpoint,
+        config.rdzv_configs,
+        config.node_rank,
+        config.master_addr,
+        config.master_port,
+        config.local_addr,
+        config.rdzv_backend,
+        absolute(config.checkpoint_dir) if config.checkpoint_dir else "",
+        tuple(word for word in arguments if isinstance(word, str)),
+    )
+    link.variables |= config_variables(config)
+    with ExitStack() as stack:
+        with report_healthy(link.environment):
+            plan, rendezvous = choose_plan(job, link.environment), None
+            if plan.mode is Mode.TORCH:
+                rendezvous = plugins.rendezvous_backend(job)
+            elif plan.mode is not Mode.SINGLE:
+                rendezvous = stack.enter_context(join_job(job, plan, link.environment))
+        values = _run(config, entrypoint, arguments, rendezvous, plan, link, standby)
+        if plan.mode is Mode.TORCH and rendezvous is not None:
+            rendezvous.shutdown()
+        return values
 
 
 def _run(
@@ -142,6 +159,8 @@ def _run(
     arguments: tuple[Any, ...],
     rendezvous: Rendezvous | None,
     plan: Plan,
+    link: GroupLink,
+    standby: Standby | None,
 ) -> dict[int, Any]:
     is_static = plan.mode in (Mode.SINGLE, Mode.STATIC)
     spec = WorkerSpec(
@@ -163,8 +182,8 @@ def _run(
         spec,
         config.logs_specs,
         exit_barrier_timeout=config.exit_barrier_timeout,
-        log_line_prefix_template=config.log_line_prefix_template or os.environ.get(PREFIX_VARIABLE),
-        shutdown_timeout=shutdown_timeout(config.shutdown_timeout, os.environ),
+        log_line_prefix_template=config.log_line_prefix_template or link.environment.get(PREFIX_VARIABLE),
+        shutdown_timeout=shutdown_timeout(config.shutdown_timeout, link.environment),
         restart_timeout=config.restart_timeout,
         run_id=config.run_id or None,
         on_agent_death=config.on_agent_death,
@@ -178,6 +197,8 @@ def _run(
         warm_restart=config.warm_restart,
         auto_prepare=config.auto_prepare,
         builtin_checks=config.builtin_checks,
+        _link=link,
+        _standby=standby,
     )
     result = agent.run()
     raise_if_failed(agent, result)
@@ -204,6 +225,16 @@ def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
         error = errors.ChildFailedError(text, result.failures)
     error.name = name
     raise error
+
+
+def report_failure(error: ChildFailedError, account: Account, show: Callable[[str], None]) -> int:
+    """Show the error unless the console has it already, and return the exit code."""
+    failures = list(error.failures.values())
+    first = root_cause(failures)
+    if not account.errors.has_printed(first.message):
+        show(printable_lines(str(error)))
+    propagate_error(first.error_file_data, first.exitcode)
+    return launcher_exit_code(first, failures)
 
 
 def _split_names(text: str) -> list[str]:

@@ -5,7 +5,6 @@ A *round* is one attempt to run the workers. Each restart begins a new round.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,9 +12,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from procguard.agent.environment import ERROR_FILE, assign_ranks, worker_arguments, worker_environment
-from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, files_from_logs_dest, worker_files
 from procguard.agent.function_call import FunctionCall
+from procguard.agent.link import STDERR_FD, STDOUT_FD, GroupLink
 from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.torch_compat.plugins import bind_numa
 from procguard.agent.worker_hook import WorkerHook
@@ -37,9 +36,10 @@ class Preparation:
         directory: Path | None,
         run_id: str,
         hook: WorkerHook,
+        link: GroupLink,
         stack: ExitStack,
     ) -> None:
-        self.hook = hook
+        self.hook, self.link, self._inherited = hook, link, link.environment
         self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
         self._reified_environments: dict[int, dict[str, str]] = {}
         """Each local rank's environment, including any changes made by torch's ``LogsSpecs.reify``."""
@@ -54,7 +54,9 @@ class Preparation:
         attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
         if reify := getattr(self._logs, "reify", None):
             self._reified_environments = {
-                worker.local_rank: worker_environment(self._spec, round_, worker, self._run_id, os.environ)
+                worker.local_rank: worker_environment(
+                    self._spec, round_, worker, self._run_id, self._inherited
+                )
                 for worker in assign_ranks(round_, len(ranks))
             }
             destinations = reify(self._reified_environments)
@@ -76,7 +78,7 @@ class Preparation:
             UsageError: ``--virtual-local-rank`` finds too few GPUs, or the entrypoint cannot be pickled.
             OSError: a directory cannot be created.
         """
-        variables = {**_network_environment(round_), **variables}
+        variables = {**_network_environment(round_, self._inherited), **variables}
         return [
             self._prepare_worker(round_, worker, own, variables)
             for worker, own in zip(workers, files, strict=True)
@@ -92,18 +94,23 @@ class Preparation:
         if files.error_file:
             files.error_file.parent.mkdir(parents=True, exist_ok=True)
         environment = {
-            **worker_environment(self._spec, round_, worker, self._run_id, os.environ),
+            **worker_environment(self._spec, round_, worker, self._run_id, self._inherited),
             **variables,
             **self._reified_environments.get(worker.local_rank, {}),
             ERROR_FILE: str(files.error_file or ""),
         }
         environment |= self.hook.environment(
-            worker.local_rank, {**os.environ, **environment}, variables.get(progress_messages.VARIABLE, "")
+            worker.local_rank,
+            {**self._inherited, **environment},
+            variables.get(progress_messages.VARIABLE, ""),
         )
-        output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD, foreground=True)
+        streams = self.link.streams
+        output = Output(
+            files.stdout or streams[STDOUT_FD], files.stderr or streams[STDERR_FD], foreground=True
+        )
         command = self._command(worker.local_rank)
         if numa_options := getattr(self._spec, "numa_options", None):
-            command = bind_numa(command, worker.local_rank, numa_options)
+            command = bind_numa(command, self.link.first_gpu + worker.local_rank, numa_options)
         return WorkerStart(worker.local_rank, command, environment, output)
 
     def _command(self, local_rank: int) -> list[str]:
@@ -112,7 +119,7 @@ class Preparation:
         return [str(self._spec.entrypoint), *map(str, worker_arguments(self._spec, local_rank))]
 
 
-def _network_environment(round_: Round) -> dict[str, str]:
+def _network_environment(round_: Round, inherited: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that let the workers' process groups reach the other nodes of the round."""
     own = round_.nodes[round_.group_rank].address
     peer = next(
@@ -122,4 +129,4 @@ def _network_environment(round_: Round) -> dict[str, str]:
         return {}
     # The node's own address may be a host name, a NAT address, or loopback.
     is_usable = not is_loopback(own) and interface_of(own, local_interfaces())
-    return gloo_environment(own if is_usable else reachable_address(peer), os.environ)
+    return gloo_environment(own if is_usable else reachable_address(peer), inherited)

@@ -28,7 +28,7 @@ class Readiness:
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
         self._check, self._check_timeout_s = check, check_timeout_s
-        self.commands = CommandRunner()
+        self.commands = CommandRunner(environment)
         self._gpu_memory = GpuMemory(environment, self.commands)
 
     def await_ready(self) -> str:

@@ -21,6 +21,7 @@ from procguard.agent import hook
 from procguard.agent.hook import channel
 from procguard.env import Variable
 from procguard.system.fork_lock import fork_lock
+from procguard.system.threads import start_thread
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 _log = logging.getLogger(__name__)
@@ -48,8 +49,7 @@ class StoreHost:
         except OSError:
             self._listener.close()
             raise
-        self._thread = threading.Thread(target=self._serve, name="procguard-store", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("procguard-store", self._serve)
 
     def end_round(self) -> None:
         """Close the store, but keep the subprocess for reuse.

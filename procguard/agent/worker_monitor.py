@@ -8,10 +8,9 @@ can pause this timeout, which keeps their node's idle time at zero.
 from __future__ import annotations
 
 import logging
-import os
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -61,6 +60,7 @@ class WorkerMonitor:
         events: EventLines,
         post: Callable[[object], None],
         account: Account,
+        environment: Mapping[str, str],
         stack: ExitStack,
     ) -> None:
         self._state, self._events = state, events
@@ -83,7 +83,7 @@ class WorkerMonitor:
             if exchange_values
             else None
         )
-        self.liveness = Liveness(os.environ, directory, options.stuck_timeout_s, steps, post, stack)
+        self.liveness = Liveness(environment, directory, options.stuck_timeout_s, steps, post, stack)
 
     def begin_round(self) -> None:
         self.witness.poll()

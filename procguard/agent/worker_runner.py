@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, nullcontext
@@ -33,6 +32,7 @@ class WorkerRunner:
 
     Args:
         post: Passes an event to the agent's main thread.
+        standby: The standby that this node started as a spare, if any.
         stack: Closing it stops the workers and releases all resources.
     """
 
@@ -43,25 +43,26 @@ class WorkerRunner:
         preparation: Preparation,
         events: EventLines,
         post: Callable[[object], None],
+        standby: Standby | None,
         stack: ExitStack,
     ) -> None:
         self._options, self._state, self.preparation = options, state, preparation
-        self._events, self._post = events, post
+        self._events, self._post, link = events, post, preparation.link
         # Holds the workers' in-memory checkpoints, so it must outlive the workers
         self.snapshots = stack.enter_context(closing(SnapshotKeeper()))
         self.workers = stack.enter_context(
-            closing(Workers(preparation.directory, post, options.on_agent_death))
+            closing(Workers(preparation.directory, post, options.on_agent_death, link))
         )
         self._standby = None
         """Manages the process that preloads packages and forks the workers. None if preloading is off."""
         if options.preload is not None:
             spec = state.group.spec
             command = () if callable(spec.entrypoint) else tuple(map(str, (spec.entrypoint, *spec.args)))
-            self._standby = stack.enter_context(
-                closing(Standby.for_agent(command, options.preload, preparation.hook, events.write))
-            )
+            standby = standby or Standby(command, options.preload, link.environment)
+            standby.attach(preparation.hook, events.write, link.environment)
+            self._standby = stack.enter_context(closing(standby))
         self.console = stack.enter_context(
-            closing(Console(state.group.spec, options.log_line_prefix_template, state.hostname))
+            closing(Console(state.group.spec, options.log_line_prefix_template, state.hostname, link.streams))
         )
         self._stop = core.StopWorkers("")
         self._kill_at = -inf
@@ -101,7 +102,7 @@ class WorkerRunner:
         """Start the workers with these extra environment variables. Post ``NotStarted`` on failure."""
         # ``rendezvous_env`` holds the lighthouse (quorum server) address and the job ID, which are only valid
         # as a pair. If the user has set either environment variable, override neither.
-        if any(name in os.environ for name in rendezvous_env):
+        if any(name in self.preparation.link.environment for name in rendezvous_env):
             rendezvous_env = {}
         variables = {SIGNALS_VARIABLE: self._options.signal_names, **rendezvous_env, **monitor_env}
         variables |= self.snapshots.environment

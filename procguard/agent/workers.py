@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from procguard.agent.link import GroupLink
 from procguard.agent.spec import OnAgentDeath
 from procguard.config.worker import LogRotation, WorkerConfig, parse_worker
 from procguard.errors import NodeUnfit, UsageError
@@ -21,7 +22,6 @@ from procguard.process.manager import Output, ProcessManager
 from procguard.process.spawn import OUT_OF_RESOURCES, Forker
 from procguard.system.signals import signal_name
 
-_WORKER_ID_PREFIX = "local-rank-"
 _PLACEHOLDER_COMMAND = ("-",)
 """The placeholder command of an adopted worker, until the worker is restarted."""
 _NO_ROTATION = LogRotation(max_bytes=1 << 62, backups=0)
@@ -50,12 +50,16 @@ class Workers:
     """
 
     def __init__(
-        self, directory: Path | None, post: Callable[[WorkerEvent], None], on_agent_death: OnAgentDeath
+        self,
+        directory: Path | None,
+        post: Callable[[WorkerEvent], None],
+        on_agent_death: OnAgentDeath,
+        link: GroupLink,
     ) -> None:
-        self._on_agent_death = on_agent_death
-        self._manager = ProcessManager(directory)
-        self._manager.subscribe(post)
+        self._on_agent_death, self._link = on_agent_death, link
         self._configs: dict[str, WorkerConfig] = {}
+        self._manager = link.processes or ProcessManager(directory)
+        self._manager.subscribe(lambda event: post(event) if event.worker_id in self._configs else None)
 
     def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
         """Start all workers. Any workers that were started earlier must have exited.
@@ -69,10 +73,12 @@ class Workers:
         """
         futures = []
         for one in starts:
-            name = f"{_WORKER_ID_PREFIX}{one.local_rank}"
+            name = f"{self._link.worker_prefix}{one.local_rank}"
             self._register(name, one.command)
             output = replace(one.output, forker=forker)
-            futures.append(self._manager.begin_start(name, 0.0, one.environment, output))
+            futures.append(
+                self._manager.begin_start(name, 0.0, {**self._link.variables, **one.environment}, output)
+            )
         try:
             have_started = all(future.result() for future in futures)
         except UsageError as error:
@@ -85,7 +91,7 @@ class Workers:
     def adopt(self, local_ranks: Iterable[int]) -> set[int]:
         """Adopt the workers of a crashed agent, and return the local ranks that are still running."""
         for local_rank in local_ranks:
-            self._register(f"{_WORKER_ID_PREFIX}{local_rank}", _PLACEHOLDER_COMMAND)
+            self._register(f"{self._link.worker_prefix}{local_rank}", _PLACEHOLDER_COMMAND)
         return {local_rank_of(name) for name in self._manager.adopt()}
 
     def terminate_adopted(self) -> None:
@@ -120,13 +126,17 @@ class Workers:
 
     def signal(self, number: int, local_rank: int | None = None) -> None:
         """Send a signal to the main process of one worker, or of every worker."""
-        for name in self._configs:
+        for name in tuple(self._configs):
             if local_rank in (None, local_rank_of(name)):
                 self._manager.kill_worker(name, number)
 
     def close(self) -> None:
-        """Stop the remaining workers and all threads."""
-        self._manager.close()
+        """Stop the remaining workers, and the manager unless other groups share it."""
+        stops, self._configs = dict.fromkeys(self._configs, Stop(StopReason.SHUTDOWN)), {}
+        if self._link.processes is None:
+            self._manager.close()
+        else:
+            self._manager.stop_workers(stops)
 
     def _register(self, name: str, command: Sequence[str]) -> None:
         settings = {"command": tuple(command), "on_supervisor_death": self._on_agent_death}
@@ -135,7 +145,7 @@ class Workers:
 
 
 def local_rank_of(worker_id: str) -> int:
-    return int(worker_id.removeprefix(_WORKER_ID_PREFIX))
+    return int(worker_id.rpartition("-")[2])
 
 
 def _report_when_stopped(

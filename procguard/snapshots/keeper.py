@@ -41,6 +41,7 @@ from procguard.snapshots.owners import check_owner
 from procguard.snapshots.slots import SLOTS_PER_RANK, Overwritten, Slot, Snapshot, snapshots_in
 from procguard.snapshots.storage.locations import Location, locate
 from procguard.system.logs import once_per_console
+from procguard.system.threads import start_thread
 
 SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
 GRACE_S = 3.0
@@ -112,7 +113,7 @@ class SnapshotKeeper:
             return
         self._stack.callback(server.shutdown, socket.SHUT_RDWR)  # wakes accept()
         self._path = path
-        threading.Thread(target=self._accept, args=(server,), name="procguard-snapshots", daemon=True).start()
+        start_thread("procguard-snapshots", self._accept, server)
 
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
@@ -145,9 +146,7 @@ class SnapshotKeeper:
             self._lost.update(lost)
             if self._saving is None and self._writer is None:
                 canceled = self._saving = threading.Event()
-                threading.Thread(
-                    target=self._save, args=(canceled,), name="procguard-writer", daemon=True
-                ).start()
+                start_thread("procguard-writer", self._save, canceled)
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the slots."""
@@ -171,7 +170,7 @@ class SnapshotKeeper:
         with suppress(OSError):
             while True:
                 connection, _ = server.accept()
-                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+                start_thread("procguard-snapshots", self._serve, connection)
 
     def _serve(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, ValueError, KeyError, TypeError, UsageError):
@@ -216,9 +215,7 @@ class SnapshotKeeper:
                     snapshots[0].step,
                     path,
                 )
-                threading.Thread(
-                    target=self._free, args=(path,), name="procguard-writer", daemon=True
-                ).start()
+                start_thread("procguard-writer", self._free, path)
 
     def _free(self, path: Location) -> None:
         directory = CheckpointDirectory(path)
@@ -242,8 +239,7 @@ class SnapshotKeeper:
 
     def _begin_writing(self) -> threading.Thread:
         if self._writer is None:
-            self._writer = threading.Thread(target=self._write_all, name="procguard-writer", daemon=True)
-            self._writer.start()
+            self._writer = start_thread("procguard-writer", self._write_all)
             self._cancel_save(keep_lost=True)
         return self._writer
 
@@ -369,9 +365,7 @@ class KeeperLink:
         send(self._socket, {"directory": str(directory), "ranks": ranks})
         slots = [[Slot(each) for each in receive(self._socket)[1]] for _ in range(ranks)]
         self._socket.settimeout(None)
-        threading.Thread(
-            target=self._listen, args=(on_restart,), name="procguard-keeper", daemon=True
-        ).start()
+        start_thread("procguard-keeper", self._listen, on_restart)
         return slots
 
     def announce_directory(self, directory: Location) -> None:

@@ -17,10 +17,12 @@ import stat
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from contextvars import ContextVar
 from datetime import datetime, timezone
 from hashlib import sha256
 from pathlib import Path
 from queue import Full, Queue
+from textwrap import indent
 
 from procguard.env import LAUNCH_DIRECTORY, NARRATED
 from procguard.errors import StateError
@@ -33,6 +35,9 @@ LOG_FILE_MODE = 0o600
 LAST_LINES_S = 1.0
 """How long ``close`` waits for unwritten lines."""
 
+log_prefix = ContextVar("log_prefix", default="")
+"""Begins each line of a log with a custom format. A launcher sets it in the threads of a replica group."""
+
 
 def once_per_console(record: logging.LogRecord) -> bool:
     """A logging filter that drops a warning if another replica or rank on this node has printed it.
@@ -40,7 +45,8 @@ def once_per_console(record: logging.LogRecord) -> bool:
     A rank that repeats its own warning, for example after a restart, reports a new event. Only the first line
     is compared, without its durations.
     """
-    directory = NARRATED.read(os.environ) and LAUNCH_DIRECTORY.read(os.environ)
+    group = log_prefix.get()
+    directory = (group or NARRATED.read(os.environ)) and LAUNCH_DIRECTORY.read(os.environ)
     if (
         not directory
         or record.levelno != logging.WARNING
@@ -49,9 +55,9 @@ def once_per_console(record: logging.LogRecord) -> bool:
         return True
     text = re.sub(r"(\d+ min )?[\d.]+ m?s\b", "", record.getMessage().partition("\n")[0])
     path = Path(str(directory), f"{sha256(ascii(text).encode()).hexdigest()[:16]}.warning")
-    own = f"{os.environ.get('REPLICA_GROUP_ID')}/{os.environ.get('RANK')}".encode()
+    own = (group or f"{os.environ.get('REPLICA_GROUP_ID')}/{os.environ.get('RANK')}").encode()
     with contextlib.suppress(OSError):
-        if stat.S_ISFIFO(os.fstat(2).st_mode):  # a rank's own log file stays complete
+        if group or stat.S_ISFIFO(os.fstat(2).st_mode):  # a rank's own log file stays complete
             # Appends order the ranks without a lock, which a suspended rank could hold indefinitely.
             with path.open("ab", buffering=0) as file:
                 file.write(own + b"\n")
@@ -74,7 +80,7 @@ class FormattedLines(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = printable_lines(record.message)
-        return super().formatMessage(record)
+        return indent(super().formatMessage(record), log_prefix.get())
 
 
 class JsonLines(logging.Formatter):

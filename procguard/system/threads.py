@@ -11,11 +11,19 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
 from typing import Protocol
 
 from procguard.errors import without_frames
 
 _log = logging.getLogger(__name__)
+
+
+def start_thread(name: str, target: Callable[..., object], *arguments: object) -> threading.Thread:
+    """Start a daemon thread that inherits the caller's context variables, such as ``log_prefix``."""
+    thread = threading.Thread(target=copy_context().run, args=(target, *arguments), name=name, daemon=True)
+    thread.start()
+    return thread
 
 
 class JobRunner(Protocol):
@@ -36,8 +44,7 @@ class JobThread:
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._is_canceled = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
+        self._thread = start_thread(name, self._run)
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
         """Queue a job without blocking. If the job raises, the exception is set on the future."""

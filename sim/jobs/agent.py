@@ -14,9 +14,8 @@ from typing import Any, cast
 
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Outcome, OutcomeKind
-from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
+from procguard.agent.link import MAX_RESTARTS, UNLIMITED_RESTARTS, GroupLink, RestartBudget
 from procguard.agent.replicas.layout import GroupPlacement
-from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.watch.step_watch import StepWatch
@@ -90,7 +89,7 @@ class _NodeMembership:
 
 
 class Agent:
-    """One agent process, from its start to its exit."""
+    """One run of an agent. It can fail alone, as its thread does after an internal error."""
 
     cluster: Stage
     launcher: Node
@@ -110,7 +109,7 @@ class Agent:
         self.memberships: list[_NodeMembership] = []
         self.departure_file = launcher.file(f"{self.group}.departure")
         budget = RestartBudget(MAX_RESTARTS, reset_on_progress=True)
-        self._link = SupervisorLink(cast("Any", launcher.file(f"{self.group}.json")), budget)
+        self.link = GroupLink(self.group, budget=budget)
         self._core, self._inbox = AgentCore(), Queue()
         self._steps = StepWatch(None, STALLED_RESTARTS, cluster.clock)
         self._round = Round(0, 0, 0, (), "", 0)
@@ -179,7 +178,7 @@ class Agent:
         has_final_result = outcome.ending is not OutcomeKind.SIGNALED and not isinstance(
             error, LighthouseUnreachable
         )
-        self._link.report(self._round.number, self._steps.last_step, has_final_result=has_final_result)
+        self.link.report(self._round.number, self._steps.last_step, has_final_result=has_final_result)
         self._calls.end(outcome)
         if outcome.signal is not None:
             self._exit(SIGNAL_BASE + outcome.signal)
@@ -210,7 +209,7 @@ class Agent:
 
     def _report(self) -> None:
         if self._outcome is None:
-            self._link.report(self._round.number, self._steps.last_step)
+            self.link.report(self._round.number, self._steps.last_step)
 
     def _take(self, event: core.Event | Rank) -> None:
         if isinstance(event, Rank):
@@ -226,7 +225,7 @@ class Agent:
         why = self._steps.begin_round(event.round.restart_count, ranks, list(ranks.values()))
         if self._round.number and not why:
             has_failed = event.round.restart_count > self._round.restart_count
-            why = self._link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
+            why = self.link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
         self._step(core.NotJoined(why, OutcomeKind.FAILED) if why else event)
 
     def _worker_exited(self, worker: Rank) -> None:

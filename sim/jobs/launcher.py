@@ -6,7 +6,8 @@ import signal
 from typing import Any, cast
 
 from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
-from procguard.agent.replicas import core, link
+from procguard.agent.link import Progress
+from procguard.agent.replicas import core
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S
@@ -104,20 +105,17 @@ class Launcher(Node):
                 if isinstance(effect, core.Exit):
                     return effect.code
                 self._perform(effect)
-            self._directory.pop(link.FINISHED_MARKER, None)
-            if supervision.forbids_restarts:
-                self._directory[link.FINISHED_MARKER] = b""
+            for agent in self.agents.values():
+                agent.link.has_job_ended = supervision.forbids_restarts
             if not supervision.has_started and clock.now - began_at > plan.quorum_timeout_s:
                 return LOST_PEERS
             self._take(supervision, self.inbox.get(POLL_INTERVAL_S))
         return None
 
-    def _link(self, name: str) -> link.SupervisorLink:
-        return link.SupervisorLink(cast("Any", self.file(f"{name}.json")))
-
     def _status(self, name: str) -> core.AgentStatus:
         departure = read_departure(cast("Any", self.file(f"{name}.departure")))
-        return core.AgentStatus(*self._link(name).read(), departure)
+        progress = self.agents[name].link.progress if name in self.agents else Progress()
+        return core.AgentStatus(*progress, departure)
 
     def _take(self, supervision: core.Supervision, event: tuple[str, int] | int | None) -> None:
         if isinstance(event, int):
@@ -134,7 +132,6 @@ class Launcher(Node):
         if isinstance(effect, core.Log):
             self.cluster.invariants.launcher_logged(self, effect.text)
         elif isinstance(effect, core.StartAgent):
-            self._link(effect.group).clear()
             self.agents[effect.group] = Agent(self, self._placements[effect.group])
         elif effect.force:
             self.cluster.clock.after(0.0, self.agents[effect.group].die)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -12,7 +13,6 @@ from procguard.admin.report.recorder import Recorder
 from procguard.agent.narration import supervised
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.witness import Witness
-from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.spec import Diagnosis
 
 
@@ -31,24 +31,23 @@ def recorder():
     ],
 )
 def test_a_canceled_round_is_attributed_to_the_node_that_ended_it(recorder, cause, is_stopping, expected):
-    facts, nodes = [], [SimpleNamespace(name=name) for name in ("near", "far")]
+    nodes = [SimpleNamespace(name=name) for name in ("near", "far")]
     state = SimpleNamespace(round=SimpleNamespace(nodes=nodes, group_rank=0))
-    agent = Account(relay=lambda fact: facts.append(fact) or True)
+    launcher = supervised.ReplicaAccount(Account(), recorder, ["1"])
+    agent = Account(relay=partial(launcher.post, "1"))
     Witness(agent, state, Mock(last_step=5), Mock(take_errors=list)).canceled(f"far was lost: {cause}")
-    link = Mock(SupervisorLink, take_facts=lambda: facts)
-    supervised.ReplicaAccount(Account(), recorder, {"1": link}).poll(is_stopping=is_stopping)
+    launcher.poll(is_stopping=is_stopping)
     reported = [(*call.args, call.kwargs["is_failure"]) for call in recorder.terminated.call_args_list]
     assert reported == [("1", ["far"], *each) for each in expected]
 
 
 @pytest.mark.parametrize("replica", ["", "1"])
 def test_the_diagnosed_hosts_reach_the_report(recorder, replica):
-    facts = []
-    agent = Account(relay=lambda fact: replica and not facts.append(fact))
+    launcher = supervised.ReplicaAccount(Account(), recorder, ["1"])
+    agent = Account(relay=partial(launcher.post, replica) if replica else None)
     agent.recorder = recorder
     Witness(agent, Mock(), Mock(), Mock()).diagnosed(Diagnosis("rank 2 raised", hosts=("far",)))
-    link = Mock(SupervisorLink, take_facts=lambda: facts)
-    supervised.ReplicaAccount(Account(), recorder, {"1": link}).poll(is_stopping=False)
+    launcher.poll(is_stopping=False)
     recorder.explain.assert_called_once_with(replica, "rank 2 raised", culprits=("far",))
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from procguard.agent.replicas.link import SupervisorLink
+from procguard.agent.link import GroupLink
 from procguard.client.departure import DepartureFile, leave_reason, read_departure
 from procguard.wire.messages import LeaveReason, Provenance, StopScope
 
@@ -55,12 +55,12 @@ def test_the_leave_reason_is_derived_from_the_active_exception_and_any_stop_requ
 def test_the_agents_leave_reason_overrides_the_trainers(tmp_path, agent_reason, trainer_reason, expected):
     """Special case: if the agent recorded ``STOPPED`` and the trainer ``JOB_STOPPED``, the latter is kept."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
-    SupervisorLink(tmp_path / "0.json").set_stop_reason(agent_reason)
+    GroupLink(departure_file=tmp_path / "0.departure").set_stop_reason(agent_reason)
     assert departure_file.record(trainer_reason, 5) is read_departure(path).reason is expected
 
 
 def test_a_stop_that_the_trainer_already_recorded_is_not_overridden_by_the_agents_later_reason(tmp_path):
     departure_file = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
     departure_file.record(LeaveReason.STOPPED, 5)
-    SupervisorLink(tmp_path / "0.json").set_stop_reason(LeaveReason.FAILED)
+    GroupLink(departure_file=tmp_path / "0.departure").set_stop_reason(LeaveReason.FAILED)
     assert departure_file.record(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED

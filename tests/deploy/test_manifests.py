@@ -14,7 +14,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from procguard.agent.command_line.cli import build_launch_config
+from procguard.agent.command_line.launch_config import build_launch_config
 from procguard.agent.command_line.options import parse
 from procguard.config.lighthouse import load_lighthouse_config
 from procguard.env import TrainerSettings, parse_address

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from procguard.admin.query import Observer
 from procguard.agent.commands import CommandRunner
+from procguard.agent.link import GroupLink
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
@@ -51,14 +52,10 @@ class JobLink(NamedTuple):
         return None
 
 
-def find_job(rendezvous: LighthouseRendezvous | None, replica_nodes: int) -> JobLink | None:
-    """Return None unless the job can have several nodes, and a lighthouse connects them.
-
-    Args:
-        replica_nodes: the size of the job, if this agent runs one of its ``--replicas``. Otherwise 0.
-    """
-    if replica_nodes > 1:
-        settings = TrainerSettings.read()
+def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLink | None:
+    """Return None unless the job can have several nodes, and a lighthouse connects them."""
+    if link.job_nodes > 1:
+        settings = TrainerSettings.read(link.environment)
 
         def connect() -> MemberTransport:
             assert settings.lighthouse is not None
@@ -66,7 +63,7 @@ def find_job(rendezvous: LighthouseRendezvous | None, replica_nodes: int) -> Job
             return ZmqMemberTransport(host, port, member_keys(settings.keys, settings.group or ""))
 
         assert settings.job_id is not None
-        return JobLink(settings.job_id, replica_nodes, connect)
+        return JobLink(settings.job_id, link.job_nodes, connect)
     if rendezvous and rendezvous.limits.max_nodes > 1:
         return JobLink(rendezvous.run_id, rendezvous.limits.min_nodes, rendezvous.connect)
     return None

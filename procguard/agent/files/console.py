@@ -7,15 +7,15 @@ filtered logs, as in torchrun.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from string import Template
 
 from procguard.agent.files.logs import WorkerFiles
 from procguard.agent.files.tee import Sink, Tee
+from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.agent.spec import Worker, WorkerSpec
 
-STDOUT_FD, STDERR_FD = 1, 2
 PREFIX = "[${role_name}${local_rank}]:"
 FILTERED_LOG_NAMES = {STDOUT_FD: "filtered_stdout.log", STDERR_FD: "filtered_stderr.log"}
 
@@ -26,10 +26,13 @@ class Console:
     Args:
         prefix: the line prefix. May contain ``${role_name}``, ``${rank}``, ``${local_rank}`` and
             ``${hostname}``.
+        streams: the file descriptors that stand for stdout and stderr.
     """
 
-    def __init__(self, spec: WorkerSpec, prefix: str | None, hostname: str) -> None:
-        self._role, self._hostname = spec.role, hostname
+    def __init__(
+        self, spec: WorkerSpec, prefix: str | None, hostname: str, streams: Mapping[int, int]
+    ) -> None:
+        self._role, self._hostname, self._streams = spec.role, hostname, streams
         self._prefix = Template(prefix or PREFIX)
         self._filters = {
             STDOUT_FD: [text.encode() for text in spec.duplicate_stdout_filters or ()],
@@ -50,7 +53,7 @@ class Console:
                 hostname=self._hostname,
             )
             for stream, path in own.tee_files.items():
-                sinks = [Sink(stream)]
+                sinks = [Sink(self._streams[stream])]
                 if filters := self._filters[stream]:
                     sinks.append(
                         Sink(

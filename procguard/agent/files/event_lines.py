@@ -15,21 +15,20 @@ from procguard.agent.spec import Worker
 
 FILE_NAME = "events.jsonl"
 STATUS_PREFIX = "torchelastic.worker.status."
-STDERR_FD = 2
 
 
 class EventLines:
     """The event log of one run. Write errors are ignored.
 
     Args:
-        handler: ``"console"`` to also print events to stderr, or ``"null"`` not to.
+        console_fd: where to print the events too, if anywhere.
         common: the fields to include in every event.
     """
 
-    def __init__(self, directory: Path | None, handler: str, common: Mapping[str, Any]) -> None:
+    def __init__(self, directory: Path | None, console_fd: int | None, common: Mapping[str, Any]) -> None:
         self._common = {**common, "hostname": socket.gethostname()}
         self._began_at = time.monotonic()
-        self._fds = [STDERR_FD] if handler == "console" else []
+        self._fds = [] if console_fd is None else [console_fd]
         self._file_fd: int | None = None
         if directory is not None:
             with suppress(OSError):

@@ -18,16 +18,12 @@ from procguard.env import LAUNCH_DIRECTORY, NARRATED
 
 
 @contextmanager
-def launch_directory(*, is_supervised: bool) -> Iterator[None]:
-    """Make ``tempfile`` use the launch's directory. An agent shares that of its supervisor.
-
-    A command that a worker starts inherits the variable too, but may outlive the worker's launch.
-    """
+def launch_directory() -> Iterator[None]:
+    """Make ``tempfile`` use a new directory. An inherited one may be deleted before this launch ends."""
     with ExitStack() as stack:
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         with suppress(OSError):  # each user of temporary files reports what is unavailable without them
-            inherited = str(LAUNCH_DIRECTORY.read(os.environ) or "")
-            tempfile.tempdir = inherited if is_supervised and os.path.isdir(inherited) else _create(stack)
+            tempfile.tempdir = _create(stack)
         yield
 
 

@@ -35,7 +35,7 @@ class Account:
         relay: Sends each fact to the supervisor, which then prints it instead.
     """
 
-    def __init__(self, *, is_command: bool = False, relay: Callable[[Fact], bool] | None = None) -> None:
+    def __init__(self, *, is_command: bool = False, relay: Callable[[Fact], None] | None = None) -> None:
         self.errors = Errors()
         self.narrator = WorkerNarrator(self.errors)
         self.recorder: Recorder | None = None
@@ -43,7 +43,7 @@ class Account:
         """Whether the job or this node was stopped on request."""
         self.step = self.failures = 0
         self.closing_remarks: list[str] = []
-        self._is_framed, self._relay = is_command and relay is None, relay
+        self._is_framed, self._relay = is_command, relay
         self._opening_remarks: list[str] = []
         self._opened_at: float | None = None
         self._summary: Summary | None = None
@@ -77,9 +77,11 @@ class Account:
 
     def add(self, fact: Fact | None) -> None:
         """Narrate and record an agent's fact. Pass None periodically."""
-        if self._relay and fact is not None and (isinstance(fact, Stepped) or self._relay(fact)):
+        if self._relay:
             if isinstance(fact, Raised):
                 self.errors.add(fact)
+            if fact is not None and not isinstance(fact, Stepped):
+                self._relay(fact)
             return
         log_lines(self.narrator.step(fact, time.monotonic()))
         if self.recorder is not None:

@@ -1,4 +1,4 @@
-"""What an agent knows about its workers. All fields are JSON values, so that a supervisor can read them."""
+"""What an agent knows about its workers."""
 
 from __future__ import annotations
 

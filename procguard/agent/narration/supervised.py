@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import socket
 import time
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Collection
 
 from procguard.admin.report.accounting import awaits_origin
 from procguard.admin.report.recorder import Recorder
@@ -14,7 +15,6 @@ from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Starte
 from procguard.agent.narration.replicas import WITNESS_WAIT_S, ReplicaNarrator
 from procguard.agent.narration.wording import predicate
 from procguard.agent.replicas.core import Log, Topic
-from procguard.agent.replicas.link import SupervisorLink
 from procguard.client.console import delegate_to_trainers
 from procguard.system.text import join_names, printable
 
@@ -25,14 +25,19 @@ DIVERGED = "Replicas diverged during training"
 
 
 class ReplicaAccount:
-    """``links`` holds the link to the agent of each replica on this node."""
+    """``replicas`` are those on this node."""
 
-    def __init__(self, account: Account, recorder: Recorder, links: Mapping[str, SupervisorLink]) -> None:
-        self._account, self._recorder, self._links = account, recorder, links
-        self._narrator = ReplicaNarrator(links.keys(), socket.gethostname(), account.errors)
+    def __init__(self, account: Account, recorder: Recorder, replicas: Collection[str]) -> None:
+        self._account, self._recorder = account, recorder
+        self._facts: deque[tuple[str, Fact]] = deque()
+        self._narrator = ReplicaNarrator(replicas, socket.gethostname(), account.errors)
         self._began_at = time.time()
         self._started_at: dict[str, float] = {}
         self._has_delegated = self._is_stopping = False
+
+    def post(self, replica: str, fact: Fact) -> None:
+        """Queue a fact of a replica's agent. This is the only thread-safe method."""
+        self._facts.append((replica, _as_departure(fact)))
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
         """While the job or this node stops on request, departures are left to the last line."""
@@ -67,30 +72,24 @@ class ReplicaAccount:
         elif log.topic is Topic.ABANDONED:
             log_lines(self._narrator.on_abandoned(log.group, log.exit_text))
         elif log.topic is Topic.AGENT_RESTART:
-            fact = Interrupted(f"its agent {predicate(log.exit_text)}", self._links[log.group].read()[1], [])
+            fact = Interrupted(f"its agent {predicate(log.exit_text)}", log.step, [])
             log_lines(self._narrator.on_fact(log.group, fact, now))
 
     def _read_facts(self, now: float) -> None:
-        for replica, link in self._links.items():
-            for fact in map(_as_departure, link.take_facts()):
-                log_lines(self._narrator.on_fact(replica, fact, now))
-                if isinstance(fact, Diagnosed) and fact.text:
-                    self._recorder.explain(replica, fact.text, culprits=fact.hosts)
-                elif isinstance(fact, Interrupted) and fact.is_hang:
-                    self._recorder.explain(replica, fact.text, undetected_s=fact.undetected_s)
-                elif isinstance(fact, Interrupted) and fact.is_failure and fact.step is None:
-                    self._recorder.failed_to_start(
-                        replica, fact.text, now - self._started_at.get(replica, now)
-                    )
-                # The ranks of a node that is leaving can fail because their peers were terminated.
-                elif (
-                    isinstance(fact, Interrupted)
-                    and fact.hosts
-                    and not (self._is_stopping and fact.is_failure)
-                ):
-                    self._recorder.terminated(replica, fact.hosts, fact.text, is_failure=fact.is_failure)
-                elif isinstance(fact, Started):
-                    self._started_at[replica] = now
+        while self._facts:
+            replica, fact = self._facts.popleft()
+            log_lines(self._narrator.on_fact(replica, fact, now))
+            if isinstance(fact, Diagnosed) and fact.text:
+                self._recorder.explain(replica, fact.text, culprits=fact.hosts)
+            elif isinstance(fact, Interrupted) and fact.is_hang:
+                self._recorder.explain(replica, fact.text, undetected_s=fact.undetected_s)
+            elif isinstance(fact, Interrupted) and fact.is_failure and fact.step is None:
+                self._recorder.failed_to_start(replica, fact.text, now - self._started_at.get(replica, now))
+            # The ranks of a node that is leaving can fail because their peers were terminated.
+            elif isinstance(fact, Interrupted) and fact.hosts and not (self._is_stopping and fact.is_failure):
+                self._recorder.terminated(replica, fact.hosts, fact.text, is_failure=fact.is_failure)
+            elif isinstance(fact, Started):
+                self._started_at[replica] = now
 
 
 def _as_departure(fact: Fact) -> Fact:

@@ -1,12 +1,11 @@
-"""Implements ``procguard-run --replicas``, which runs one agent per replica group.
+"""Implements ``procguard-run --replicas``, which runs the agents of a node's replica groups in one process.
 
 It also starts a lighthouse (the quorum server) if the job has none.
 
-- ``layout`` assigns replica groups to nodes and GPUs.
-- ``core`` decides when to start and stop each group.
+- ``job`` and ``layout`` assign replica groups to nodes and GPUs.
 - ``seat`` finds the job's lighthouse and this node's rank.
-- ``supervisor`` runs the agents.
-- ``link`` carries each agent's status to the supervisor.
+- ``core`` decides when to start and stop each group, and ``supervisor`` carries that out.
+- ``group`` runs one group's agent on a thread.
 - ``reporter`` exchanges the job's status with the lighthouse.
 """
 

@@ -20,8 +20,8 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
+from procguard.agent.link import RestartBudget
 from procguard.agent.narration.wording import counted
-from procguard.agent.replicas.budget import RestartBudget
 from procguard.exit_codes import (
     DO_NOT_RETRY,
     DONE,
@@ -123,6 +123,7 @@ class Log:
     topic: Topic = Topic.EVENT
     group: str = ""
     exit_text: str = ""
+    step: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,6 +364,7 @@ class Supervision:
                 Topic.AGENT_RESTART,
                 name,
                 group.exit_text,
+                group.status.step,
             )
             yield self._start(name, group)
         else:

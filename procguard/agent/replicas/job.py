@@ -1,32 +1,26 @@
-"""Builds the command and environment of each replica group's agent for ``procguard-run --replicas``.
+"""Builds the configuration and environment of each replica group's agent for ``procguard-run --replicas``.
 
 An agent runs one group's workers on one node, like ``torchrun``. The lighthouse is the job's quorum server.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass, replace
 from uuid import uuid4
 
 from procguard.agent.command_line import devices
-from procguard.agent.command_line.option_table import OPTIONS
-from procguard.agent.command_line.options import OPTION_ENV_TEMPLATE, CommandLine
+from procguard.agent.command_line.launch_config import build_launch_config
+from procguard.agent.command_line.options import CommandLine
 from procguard.agent.environment import VISIBLE_DEVICES
-from procguard.agent.replicas import link
-from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS
+from procguard.agent.launch import LaunchConfig, config_variables
+from procguard.agent.link import MAX_RESTARTS, UNLIMITED_RESTARTS
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.watch import health_port
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
-
-JOB_LEVEL_OPTIONS = {
-    *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
-    *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
-}
-"""Options that describe the whole job, and so are not forwarded to the agents as given."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +31,9 @@ class Job:
     other through the checkpoint directory, and the IDs may be empty until they have.
     """
 
+    config: LaunchConfig
+    """The options as given. ``group_config`` replaces those that describe the whole job."""
+    command: tuple[str, ...]
     job_id: str
     replicas: int
     nodes: int
@@ -71,7 +68,7 @@ class Job:
         return replace(self, node_rank=node_rank, placements=placements)
 
 
-def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
+def parse_job(line: CommandLine, command: tuple[str, ...], environment: Mapping[str, str]) -> Job:
     """Build a ``Job`` from the command line. Raises ``UsageError`` for invalid options."""
     options, settings = line.options, TrainerSettings.read(environment)
     least, nodes = (1, 1) if options["standalone"] else options["nnodes"]
@@ -118,6 +115,8 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
     own = place_groups(options["replicas"], nodes, node_rank, gpus, workers)
     default_id = f"run-{uuid4().hex[:12]}" if external else "" if uses_directory else DEFAULT_JOB
     return Job(
+        config=build_launch_config(line, environment),
+        command=command,
         job_id=job_id or default_id,
         replicas=options["replicas"],
         nodes=nodes,
@@ -138,41 +137,38 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
     )
 
 
-def group_command(job: Job, placement: GroupPlacement, line: CommandLine, lighthouse: Address) -> list[str]:
-    max_restarts = UNLIMITED_RESTARTS if job.reset_on_progress else job.max_restarts
-    words = [f"--nproc-per-node={job.workers}", f"--max-restarts={max_restarts}"]
-    words.append(f"--rdzv-id={job.job_id}-replica{placement.replica}")
-    if placement.nodes > 1:
-        words += [f"--nnodes={placement.nodes}", f"--node-rank={placement.node_rank}"]
-        words += ["--rdzv-backend=procguard", f"--rdzv-endpoint={lighthouse}"]
-    for option in OPTIONS:
-        if option.dest in line.given - JOB_LEVEL_OPTIONS:
-            if option.parse:
-                words.append(f"--{option.name}={line.raw_values[option.dest].value}")
-            elif line.options[option.dest]:
-                words.append(f"--{option.name}")
-    # Agents should tolerate a lighthouse outage for as long as the workers do.
-    if placement.nodes > 1:
-        conf = {"connect_timeout": job.quorum_timeout_s, **line.options["rdzv_conf"]}
-        words.append("--rdzv-conf=" + ",".join(f"{key}={value}" for key, value in conf.items()))
-    return [*words, "--", line.script, *line.arguments]
+def group_config(job: Job, placement: GroupPlacement, lighthouse: Address) -> LaunchConfig:
+    has_peers = placement.nodes > 1
+    return replace(
+        job.config,
+        min_nodes=placement.nodes,
+        max_nodes=placement.nodes,
+        nproc_per_node=job.workers,
+        max_restarts=UNLIMITED_RESTARTS if job.reset_on_progress else job.max_restarts,
+        run_id=f"{job.job_id}-replica{placement.replica}",
+        logs_specs=copy(job.config.logs_specs),  # one of torch's remembers its run's directory
+        node_rank=placement.node_rank if has_peers else None,
+        master_addr=None,
+        master_port=None,
+        rdzv_backend="procguard" if has_peers else "static",
+        rdzv_endpoint=str(lighthouse) if has_peers else "",
+        # Agents should tolerate a lighthouse outage for as long as the workers do.
+        rdzv_configs={"connect_timeout": job.quorum_timeout_s, **job.config.rdzv_configs},
+    )
 
 
 def group_environment(
     job: Job, placement: GroupPlacement, lighthouse: Address, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the environment overrides for one group's agent. An empty value means unset."""
-    cleared = [OPTION_ENV_TEMPLATE.format(name.upper()) for name in JOB_LEVEL_OPTIONS] + [
-        "REPLICA_ID",
-        health_port.PORT_ENV_VAR,
-    ]
+    cleared = ["REPLICA_ID", health_port.PORT_ENV_VAR]
     if job.external_lighthouse is None:  # a lighthouse that procguard-run starts does not use encryption
         cleared.append("PROCGUARD_KEYS")
-    variables = {name: "" for name in cleared if name in os.environ} | {
+    variables = {name: "" for name in cleared if name in inherited} | {
+        **config_variables(job.config),
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),
         "PROCGUARD_JOB_ID": job.job_id,
         "PROCGUARD_LAUNCH_ID": job.launch_id,
-        link.BUDGET_VARIABLE: str(job.max_restarts) if job.reset_on_progress else "",
         "REPLICA_GROUP_ID": str(placement.replica),
         "NUM_REPLICA_GROUPS": str(job.replicas),
     }

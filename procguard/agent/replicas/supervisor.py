@@ -1,4 +1,4 @@
-"""Runs one agent (``procguard-run``, the torchrun replacement) for each replica group on this node.
+"""The loop of ``procguard-run --replicas``, which runs one agent for each replica group on this node.
 
 The replica groups form quorums through a coordination server, the *lighthouse*. One of the nodes hosts it,
 unless the job uses an external lighthouse.
@@ -11,33 +11,29 @@ import os
 import shlex
 import signal
 import socket
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
 from pathlib import Path
 from queue import Empty, Queue
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
 
 from procguard.admin.report.recorder import Recorder
 from procguard.agent.command_line.options import CommandLine
-from procguard.agent.failures import exit_code_of
-from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.tee import Sink, Tee
 from procguard.agent.hosting.thread import HostingThread, recording
-from procguard.agent.launch import shutdown_timeout
+from procguard.agent.launch import run_group, shutdown_timeout
+from procguard.agent.link import STDERR_FD, STDOUT_FD, GroupLink, RestartBudget
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.supervised import ReplicaAccount
 from procguard.agent.narration.wording import counted
-from procguard.agent.replicas import core, link
+from procguard.agent.replicas import core
 from procguard.agent.replicas.core import AgentStatus, Supervision
-from procguard.agent.replicas.job import Job, group_command, group_environment, parse_job
+from procguard.agent.replicas.group import GroupEnded, GroupThread, line_prefix
+from procguard.agent.replicas.job import Job, group_config, group_environment, parse_job
 from procguard.agent.replicas.layout import GroupPlacement
-from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.replicas.seat import (
     has_finished,
@@ -48,16 +44,14 @@ from procguard.agent.replicas.seat import (
     unsaved_exit_code,
     wait_for_seat,
 )
-from procguard.agent.warm.spare_agent import SpareAgent
+from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.env import NARRATED, PREPARED_SUFFIX, Address, TrainerSettings
 from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
 from procguard.exit_codes import DONE, SIGNAL_BASE, STOPPED
-from procguard.process.events import WorkerEnded, WorkerEvent
-from procguard.process.exits import Stop, StopReason
-from procguard.process.manager import Output, ProcessManager
+from procguard.process.manager import ProcessManager
 from procguard.process.stop_signals import stop_signals
 from procguard.system.proc import process_name
 from procguard.system.signals import signal_name, signal_number
@@ -78,14 +72,12 @@ LINGER_S = 2.0
 AGENT_EXIT_GRACE_S = 5.0
 
 
-def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
+def run_replicas(line: CommandLine, command: tuple[str, ...], environment: Mapping[str, str]) -> int:
     """Run this node's replica groups until all have exited, and return the exit code."""
-    job = parse_job(line, environment)
+    job = parse_job(line, command, environment)
     with report_healthy(environment):
         if job.external_lighthouse is not None:
             return _run_with_external_lighthouse(job, line, job.external_lighthouse, environment)
-        # The embedded lighthouse does not use authentication.
-        environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
         while True:
             with _interruptible(line) as pause:
                 code = late_exit_code(job, line, environment, pause) if job.is_named_launch else None
@@ -161,34 +153,33 @@ def _run_when_seated(
 
     while True:
         with ExitStack() as stack:
-            agents: list[SpareAgent] = []
+            standbys: list[Standby] = []
             with _interruptible(line) as pause:
                 address = hosting.wait_until_joined(pause_unless_late)
                 _open_account(job, line, address, hosting.recorder, is_serving=hosting.state.is_serving)
                 name = hosting.state.job
                 job = replace(job, job_id=job.job_id or name, launch_id=job.launch_id or name)
-                on_spare = partial(_start_spare_agents, job, line, address, environment, agents, stack)
+                on_spare = partial(_start_standbys, job, line, address, environment, standbys, stack)
                 if (rank := wait_for_seat(hosting, pause, on_spare)) is None:
                     return spare_exit_code(hosting.state.outcome)
             job = job.at_rank(rank)
-            if (code := _supervise(job, line, address, environment, hosting, agents)) is not None:
+            if (code := _supervise(job, line, address, environment, hosting, standbys)) is not None:
                 return code
 
 
-def _start_spare_agents(
+def _start_standbys(
     job: Job,
     line: CommandLine,
     address: Address,
     environment: Mapping[str, str],
-    agents: list[SpareAgent],
+    standbys: list[Standby],
     stack: ExitStack,
 ) -> None:
-    """With ``--warm-restart``, add a waiting agent to ``agents`` for each of this node's groups."""
+    """With ``--warm-restart``, let a spare import ahead for each of the groups that it would run."""
     for placement in job.placements if line.options["warm_restart"] and not job.is_rank_fixed else ():
-        variables = group_environment(job, placement, address, environment)
-        with suppress(OSError):  # the group then starts cold
-            agent = SpareAgent(group_command(job, placement, line, address), variables)
-            agents.append(stack.enter_context(closing(agent)))
+        provisional = {**environment, **group_environment(job, placement, address, environment)}
+        standby = Standby(job.command, line.options["preload"] or (), provisional)
+        standbys.append(stack.enter_context(closing(standby)))
 
 
 def _supervise(
@@ -197,23 +188,12 @@ def _supervise(
     address: Address,
     environment: Mapping[str, str],
     hosting: HostingThread | None,
-    spare_agents: Sequence[SpareAgent] = (),
+    standbys: Sequence[Standby] = (),
 ) -> int | None:
     with ExitStack() as stack:
         transport = ZmqMemberTransport(address.host, address.port, _load_auth_keys(job, environment))
         reporter = stack.enter_context(closing(Reporter(transport)))
-        return Supervisor(job, line, address, environment, stack, spare_agents).run(reporter, hosting)
-
-
-class _Group(NamedTuple):
-    environment: Mapping[str, str]
-    output: Output
-    link: SupervisorLink
-    departure_file: Path
-
-    def status(self) -> AgentStatus:
-        has_trainer = self.departure_file.with_suffix(PREPARED_SUFFIX).exists()
-        return AgentStatus(*self.link.read(), read_departure(self.departure_file), has_trainer)
+        return Supervisor(job, line, address, environment, stack, standbys).run(reporter, hosting)
 
 
 class Supervisor:
@@ -226,8 +206,9 @@ class Supervisor:
         lighthouse: Address,
         environment: Mapping[str, str],
         stack: ExitStack,
-        spare_agents: Sequence[SpareAgent] = (),
+        standbys: Sequence[Standby] = (),
     ) -> None:
+        self._job, self._environment = job, environment
         self._lighthouse, self._node_rank, self._is_rank_fixed = lighthouse, job.node_rank, job.is_rank_fixed
         self._stop_signals = _parse_signals(line.options["signals_to_handle"])
         self._forwarded_signals = _parse_signals(line.options["forward_signals"])
@@ -237,38 +218,24 @@ class Supervisor:
         self._finished_at: dict[str, int] = {}
         """The step at which each group completed training, until the group exits successfully."""
         self._inherited: OutcomeView | None = None
-        self._inbox: Queue[WorkerEvent | int] = Queue()
+        self._inbox: Queue[GroupEnded | int] = Queue()
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
         self._tee = Tee()
         stack.callback(self._tee.close)
         stack.callback(self._tee.flush_and_close_files)
-        self._groups: dict[str, _Group] = {}
-        for placement, spare in zip_longest(job.placements, spare_agents):
-            path, departure = (
-                self._directory / f"{placement.replica}.{kind}" for kind in ("json", "departure")
-            )
-            variables = group_environment(job, placement, lighthouse, environment)
-            variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
-            variables[link.NODES_VARIABLE] = str(job.nodes)
-            variables[NARRATED.name] = "1"
-            stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
-            output = Output(stdout, stderr, True, forker=spare.place if spare else None)
-            self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)
+        self._placements = {str(placement.replica): placement for placement in job.placements}
+        self._streams = {
+            name: {fd: self._open_prefixed_pipe(name, fd) for fd in (STDOUT_FD, STDERR_FD)}
+            for name in self._placements
+        }
+        self._standbys = dict(zip(self._placements, standbys, strict=False))
+        self._threads: dict[str, GroupThread] = {}
+        """The latest run of each group's agent."""
         self._account = Account.current()
         assert self._account.recorder is not None
-        links = {name: group.link for name, group in self._groups.items()}
-        self._narration = ReplicaAccount(self._account, self._account.recorder, links)
-        self._manager = stack.enter_context(ProcessManager())
-        self._manager.subscribe(self._inbox.put)
-        for placement in job.placements:
-            command = (
-                sys.executable,
-                "-m",
-                "procguard.agent",
-                *group_command(job, placement, line, lighthouse),
-            )
-            config = {"command": command, "on_supervisor_death": "kill"}
-            self._manager.register_worker_config(str(placement.replica), config)
+        self._narration = ReplicaAccount(self._account, self._account.recorder, self._placements.keys())
+        self._processes = stack.enter_context(ProcessManager())
+        stack.callback(self._stop_groups)
         self._stop_timeout_s = (
             shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_GRACE_S
         )
@@ -276,7 +243,7 @@ class Supervisor:
             job.job_id,
             job.launch_id,
             job.replicas,
-            list(self._groups),
+            list(self._placements),
             job.nodes,
             job.node_rank,
             job.has_per_node_launch_id,
@@ -291,10 +258,10 @@ class Supervisor:
 
     def run(self, reporter: Reporter, hosting: HostingThread | None) -> int | None:
         """Return the exit code, or None if another node has taken this node's rank."""
-        with stop_signals(self._inbox.put, self._stop_signals | self._forwarded_signals):
+        with stop_signals(self._on_signal, self._stop_signals | self._forwarded_signals):
             while True:
                 if hosting is not None and not self._follow(hosting):
-                    self._stop_replaced_groups()
+                    self._stop_groups()  # without a report, because these groups are now another node's
                     return SIGNAL_BASE + signal.SIGTERM if self._is_stopping else None
                 for name in self._running:
                     self._observe(name)
@@ -306,7 +273,7 @@ class Supervisor:
                         )
                     self._perform(effect)
                 self._narration.poll(is_stopping=self._is_stopping or self._core.outcome.is_final)
-                self._update_no_restart_marker()
+                self._update_links()
                 self._check_join_timeout(reporter)
                 with suppress(Empty):
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
@@ -319,10 +286,15 @@ class Supervisor:
         return code
 
     def _observe(self, name: str) -> None:
-        status = self._groups[name].status()
+        path = self._departure_file(name)
+        has_trainer = path.with_suffix(PREPARED_SUFFIX).exists()
+        status = AgentStatus(*self._threads[name].link.progress, read_departure(path), has_trainer)
         self._core.observe(name, status)
         if status.departure is not None and status.departure.reason is LeaveReason.FINISHED:
             self._finished_at[name] = status.departure.step
+
+    def _departure_file(self, name: str) -> Path:
+        return self._directory / f"{name}.departure"
 
     def _exit_code(self, code: int, outcome: OutcomeView | None) -> int:
         """In a named launch, another replica's success does not excuse a failed final save."""
@@ -341,8 +313,7 @@ class Supervisor:
             self._core.inherit(self._inherited)
         return state.rank == self._node_rank
 
-    def _stop_replaced_groups(self) -> None:
-        """Stop the agents without reporting it, because the reports about these groups are another node's."""
+    def _stop_groups(self) -> None:
         deadline = time.monotonic() + self._stop_timeout_s
         for name in self._running:
             self._perform(core.StopAgent(name))
@@ -351,60 +322,88 @@ class Supervisor:
                 self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
         for name in self._running:
             self._perform(core.StopAgent(name, force=True))
+        self._running.clear()
 
-    def _open_prefixed_pipe(self, placement: GroupPlacement, fd: int, stack: ExitStack) -> int:
-        """Return the write end of a pipe whose lines are copied to ``fd`` with a ``[replica N]`` prefix."""
+    def _open_prefixed_pipe(self, name: str, fd: int) -> int:
+        """Return the write end of a pipe whose lines are copied to ``fd`` with a ``[replica N]`` prefix.
+
+        It stays open, because an abandoned agent would write to the next file that gets its number.
+        """
         reader, writer = os.pipe()
-        stack.callback(os.close, writer)
         os.set_blocking(reader, False)
-        self._tee.follow_open(
-            os.fdopen(reader, "rb", buffering=0), f"[replica {placement.replica}] ", [Sink(fd)]
-        )
+        self._tee.follow_open(os.fdopen(reader, "rb", buffering=0), line_prefix(name), [Sink(fd)])
         return writer
 
-    def _handle_event(self, event: WorkerEvent | int) -> None:
+    def _handle_event(self, event: GroupEnded | int) -> None:
         if isinstance(event, int):
             self._handle_signal(event)
-        elif isinstance(event, WorkerEnded):
-            self._running.discard(event.worker_id)
-            self._observe(event.worker_id)
-            if exit_code_of(event.exit) == DONE:
-                self._finished_at.pop(event.worker_id, None)
-            self._core.agent_exited(event.worker_id, exit_code_of(event.exit), event.exit.text)
+            return
+        name = event.thread.link.replica
+        if name in self._running and event.thread is self._threads[name]:
+            self._running.discard(name)
+            self._observe(name)
+            if event.exit_code == DONE:
+                self._finished_at.pop(name, None)
+            self._core.agent_exited(name, event.exit_code, event.text)
+
+    def _on_signal(self, number: int) -> None:
+        """Runs on the signal-handling thread.
+
+        A scheduler signals the workers too. The agents must hear of that before they see the workers exit.
+        """
+        self._inbox.put(number)
+        for thread in () if number in self._forwarded_signals else tuple(self._threads.values()):
+            thread.stop(number)
 
     def _handle_signal(self, number: int) -> None:
-        is_second = self._is_stopping and number not in self._forwarded_signals
-        if number not in self._forwarded_signals:
-            self._account.stop(number)
-            self._is_stopping = True
-            self._core.signaled(number)
-        for name in self._groups:
-            if is_second:
-                self._manager.begin_stop(name, Stop(StopReason.SHUTDOWN, "a second stop signal"), force=True)
-            else:
-                self._manager.kill_worker(name, number)
+        threads = [self._threads[name] for name in self._running]
+        if number in self._forwarded_signals:
+            for thread in threads:
+                thread.forward(number)
+            return
+        self._account.stop(number)
+        self._core.signaled(number)
+        for thread in threads:
+            thread.stop(number)  # it may have started since ``_on_signal``
+            if self._is_stopping:
+                thread.kill("a second stop signal")
+        self._is_stopping = True
 
     def _perform(self, effect: core.StartAgent | core.StopAgent | core.Log) -> None:
         if isinstance(effect, core.Log):
             self._narration.add(effect)
         elif isinstance(effect, core.StartAgent):
-            group = self._groups[effect.group]
-            group.link.clear()
-            self._running.add(effect.group)
-            self._manager.begin_start(effect.group, 0.0, group.environment, group.output).result()
+            self._start(effect.group, self._placements[effect.group])
         elif effect.force:
-            self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
+            self._threads[effect.group].kill("the job has ended")
         else:
             # Avoid SIGTERM, which can make the workers save a checkpoint that the ended job does not need.
-            self._manager.kill_worker(effect.group, signal.SIGHUP)
+            self._threads[effect.group].stop(signal.SIGHUP)
 
-    def _update_no_restart_marker(self) -> None:
+    def _start(self, name: str, placement: GroupPlacement) -> None:
+        job, departure_file = self._job, self._departure_file(name)
+        variables = group_environment(job, placement, self._lighthouse, self._environment)
+        link = GroupLink(
+            name,
+            variables | {"PROCGUARD_DEPARTURE_FILE": str(departure_file), NARRATED.name: "1"},
+            self._streams[name],
+            self._processes,
+            RestartBudget(job.max_restarts, reset_on_progress=True) if job.reset_on_progress else None,
+            departure_file,
+            job.nodes,
+            job.gpus.index(placement.gpus[0]) if placement.gpus else 0,
+        )
+        config, standby = group_config(job, placement, self._lighthouse), self._standbys.pop(name, None)
+        run = partial(run_group, config, job.command[0], job.command[1:], link, standby)
+        on_fact, previous = partial(self._narration.post, name), self._threads.get(name)
+        self._threads[name] = GroupThread(link, run, on_fact, self._inbox.put, previous)
+        self._running.add(name)
+
+    def _update_links(self) -> None:
         with suppress(OSError):
             self._directory.mkdir(0o700, parents=True, exist_ok=True)  # a /tmp cleaner may have removed it
-            if self._core.forbids_restarts:
-                (self._directory / link.FINISHED_MARKER).touch()
-            else:
-                (self._directory / link.FINISHED_MARKER).unlink(missing_ok=True)
+        for thread in self._threads.values():
+            thread.link.has_job_ended = self._core.forbids_restarts
 
     def _check_join_timeout(self, reporter: Reporter) -> None:
         now = time.monotonic()
@@ -429,6 +428,8 @@ class Supervisor:
 
 def _load_auth_keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
     """Load the keys for authenticating to the lighthouse. A single-node job may run without them."""
+    if job.external_lighthouse is None:  # an embedded lighthouse does not use authentication
+        return None
     path = TrainerSettings.read(environment).keys
     for placement in job.placements:
         with suppress(ConfigError):

@@ -38,14 +38,14 @@ def numa_options(mode: str) -> Any:
     return _import_from_torch("--numa-binding", "numa.binding", "NumaOptions")(affinity_mode=affinity)
 
 
-def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str]:
+def bind_numa(command: Sequence[str], gpu: int, options: Any) -> list[str]:
     """Wrap a command so that it runs on the CPUs closest to its GPU."""
     wrap = _import_from_torch("--numa-binding", "numa.binding", "_maybe_wrap_command_args_with_numa_binding")
     try:
-        return list(wrap(tuple(command), gpu_index=local_rank, numa_options=options))
+        return list(wrap(tuple(command), gpu_index=gpu, numa_options=options))
     except (AssertionError, OSError, RuntimeError, ValueError) as error:
         raise UsageError(
-            f"--numa-binding: cannot bind local rank {local_rank} ({error}). It requires a GPU and numactl."
+            f"--numa-binding: cannot bind the worker of GPU {gpu} ({error}). It requires a GPU and numactl."
         ) from error
 
 

@@ -25,6 +25,7 @@ from procguard.env import TrainerSettings
 from procguard.snapshots.storage.locations import locate
 from procguard.system.decoding import resolved
 from procguard.system.files import opened, write_all
+from procguard.system.threads import start_thread
 
 _log = logging.getLogger(__name__)
 
@@ -55,8 +56,7 @@ class SharedImports:
         self._modified_at: dict[str, int] = {}
         self._own: tuple[str, SeatImports] | None = None
         self._is_reading, self._closed = True, threading.Event()
-        self._thread = threading.Thread(target=self._run, name="procguard-shared-imports", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("procguard-shared-imports", self._run)
 
     @classmethod
     def of_job(cls, command: Sequence[str], environment: Mapping[str, str]) -> SharedImports | None:

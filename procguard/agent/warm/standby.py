@@ -18,7 +18,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any, ClassVar
+from typing import Any
 
 import psutil
 
@@ -31,6 +31,7 @@ from procguard.agent.workers import WorkerStart
 from procguard.process.records import KEY_LENGTH
 from procguard.process.spawn import Forker, MainProcess, environment_of
 from procguard.system.fork_lock import fork_lock
+from procguard.system.threads import start_thread
 
 _log = logging.getLogger(__name__)
 
@@ -58,12 +59,14 @@ Each forked worker overwrites this value in place, so that the real token appear
 class StandbyProcess:
     """A handle to a standby process. Methods raise ``OSError`` if the process exits or stops responding."""
 
-    def __init__(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
+    def __init__(
+        self, command: Sequence[str], inherited: Mapping[str, str], variables: Mapping[str, str]
+    ) -> None:
         self._control, theirs = socket.socketpair()
         with ExitStack() as undo, theirs:
             undo.enter_context(self._control)
             self._output = undo.enter_context(tempfile.TemporaryFile())
-            environment = environment_of(os.environ, {}, variables, PLACEHOLDER_TOKEN)
+            environment = environment_of(inherited, {}, variables, PLACEHOLDER_TOKEN)
             settings = {**json.loads(environment[hook.VARIABLE]), "standby": theirs.fileno()}
             with fork_lock:
                 self._process = subprocess.Popen(
@@ -125,16 +128,16 @@ class Standby:
     Args:
         command: The workers' command line, or empty if they run a function.
         packages: Glob patterns for packages to preload in addition to the default allowlist.
+        environment: What the workers inherit. On a spare, it is provisional until ``attach``.
     """
 
-    early: ClassVar[Standby | None] = None
-    """The standby that this process started before it became an agent (see ``spare_program``)."""
-
-    def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
-        self._command, self._packages = command, packages
+    def __init__(
+        self, command: Sequence[str], packages: Sequence[str], environment: Mapping[str, str]
+    ) -> None:
+        self._command, self._packages, self._environment = command, packages, environment
         self._hook: WorkerHook | None = None
         self._record_event: Callable[..., None] = lambda *_, **__: None
-        self._shared = SharedImports.of_job(command, os.environ)
+        self._shared = SharedImports.of_job(command, environment)
         self._borrowed: Mapping[str, SeatImports] = {}
         """The source of the plan, until this node has workers of its own."""
         self._starts: Sequence[WorkerStart] = ()
@@ -148,21 +151,13 @@ class Standby:
         self._closed = threading.Event()
         # The kernel kills the standby when its parent thread exits, so standbys are only spawned from this
         # long-lived thread.
-        self._thread = threading.Thread(target=self._run, name="procguard-standby", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("procguard-standby", self._run)
 
-    @classmethod
-    def for_agent(
-        cls,
-        command: Sequence[str],
-        packages: Sequence[str],
-        hook: WorkerHook,
-        record_event: Callable[..., None],
-    ) -> Standby:
-        """Return the agent's standby. ``record_event`` logs an event, given its name and fields."""
-        standby, cls.early = cls.early or cls(command, packages), None
-        standby._hook, standby._record_event = hook, record_event
-        return standby
+    def attach(
+        self, hook: WorkerHook, record_event: Callable[..., None], environment: Mapping[str, str]
+    ) -> None:
+        """Connect the standby to its agent. ``record_event`` logs an event, given its name and fields."""
+        self._hook, self._record_event, self._environment = hook, record_event, environment
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
@@ -257,7 +252,7 @@ class Standby:
                 self._discard("the standby is still importing")
             self._plan, self._borrowed = plan, seats
             # Without this node's own hook, the standby would run the script.
-            paths = os.pathsep.join(filter(None, [STARTUP_DIRECTORY, os.environ.get("PYTHONPATH")]))
+            paths = os.pathsep.join(filter(None, [STARTUP_DIRECTORY, self._environment.get("PYTHONPATH")]))
             variables |= {hook.VARIABLE: json.dumps({"path": STARTUP_DIRECTORY}), "PYTHONPATH": paths}
             self._preload(plan, self._command, variables)
 
@@ -265,7 +260,7 @@ class Standby:
         """Drop a borrowed plan that lacks this seat, on which the script may set other variables."""
         if self._shared:
             self._shared.stop_reading()
-        if self._borrowed and seat_of({**os.environ, **start.environment}) not in self._borrowed:
+        if self._borrowed and seat_of({**self._environment, **start.environment}) not in self._borrowed:
             self._discard("the node that this one replaces had not published its imports")
             self._plan = None
         self._borrowed = {}
@@ -304,7 +299,7 @@ class Standby:
             variables = starts[0].environment
             published = {key: value for key, value in variables.items() if key not in HOOK_VARIABLES}
             self._shared.publish(
-                seat_of({**os.environ, **variables}), self._plan.seat_imports(reports[0], published)
+                seat_of({**self._environment, **variables}), self._plan.seat_imports(reports[0], published)
             )
         if unlisted := list(self._plan.unlisted)[known:]:
             _log.warning(
@@ -319,7 +314,9 @@ class Standby:
             for _ in range(PRELOAD_ATTEMPTS_MAX):
                 if self._closed.is_set():
                     return
-                self._process = process = self._process or StandbyProcess(command, variables)
+                self._process = process = self._process or StandbyProcess(
+                    command, self._environment, variables
+                )
                 answer = process.call(plan.request(), IMPORT_TIMEOUT_S)
                 if not answer["unsafe"]:
                     memory_mib = round(psutil.Process(process.pid).memory_info().rss / 2**20)

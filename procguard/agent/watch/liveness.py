@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import select
+import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
@@ -194,7 +195,7 @@ def _make_pipe(path: Path) -> tuple[Path, int]:
     """
     with suppress(OSError):
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-        path = path.with_name(f"{path.name}.{os.getpid()}") if path.is_fifo() else path
+        path = path.with_name(f"{path.name}.{threading.get_native_id()}") if path.is_fifo() else path
     try:
         with suppress(FileNotFoundError):
             if path.is_fifo() or (path.is_file() and not path.stat().st_size):

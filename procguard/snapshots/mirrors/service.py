@@ -26,6 +26,7 @@ from procguard.snapshots.mirrors.transfer import Heartbeat, Hello, Peer, Reply, 
 from procguard.snapshots.slots import Overwritten, Slot
 from procguard.system.decoding import resolved
 from procguard.system.network import peer_ports
+from procguard.system.threads import start_thread
 
 HEARTBEAT_S = 1.0
 SILENCE_S = 5.0
@@ -70,7 +71,9 @@ class MirrorService:
                 self.end_session()
                 self.store.expect(ranks, keep)
                 session = self._session = _Session(name)
-                _start(self._watch, msgspec.convert(watched, resolved(Peer)), session)
+                start_thread(
+                    "procguard-mirror", self._watch, msgspec.convert(watched, resolved(Peer)), session
+                )
                 channel.send(connection, {})
             case {"op": "drop"}:
                 self.store.expect(())
@@ -99,7 +102,7 @@ class MirrorService:
                     self._servers[address] = peer_ports.listen(address, 0, socket.SOMAXCONN)
                 except ProcGuardError as error:
                     return {"error": str(error)}
-                _start(self._accept, self._servers[address])
+                start_thread("procguard-mirror", self._accept, self._servers[address])
             return {"port": self._servers[address].getsockname()[1], "token": self._token}
 
     def _accept(self, server: socket.socket) -> None:
@@ -107,7 +110,7 @@ class MirrorService:
             while True:
                 connection, _ = server.accept()
                 if self._admitted.acquire(blocking=False):
-                    _start(self._serve_peer, connection)
+                    start_thread("procguard-mirror", self._serve_peer, connection)
                 else:
                     connection.close()
 
@@ -173,7 +176,3 @@ class MirrorService:
         finally:
             if sender is not None:
                 sender.close()
-
-
-def _start(function: Callable[..., None], *arguments: Any) -> None:
-    threading.Thread(target=function, args=arguments, name="procguard-mirror", daemon=True).start()

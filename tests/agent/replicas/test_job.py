@@ -1,7 +1,7 @@
 """How ``procguard-run --replicas`` assigns replica groups to nodes and GPUs, and configures their agents.
 
-A group is the set of workers that train one data-parallel replica. The launcher starts one agent, a
-torchrun-like process, for each group on its node.
+A group is the set of workers that train one data-parallel replica. The launcher runs one agent for each
+group on its node.
 """
 
 from __future__ import annotations
@@ -10,13 +10,17 @@ import pytest
 
 from procguard.agent.command_line import devices
 from procguard.agent.command_line.options import parse
-from procguard.agent.replicas.job import group_command, group_environment, parse_job
+from procguard.agent.replicas.job import group_config, group_environment, parse_job
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.env import Address
 from procguard.errors import UsageError
 
 LIGHTHOUSE = Address("head", 29510)
 SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
+
+
+def job_of(line, environment):
+    return parse_job(line, (line.script, *line.arguments), environment)
 
 
 def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
@@ -49,7 +53,7 @@ def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
 def test_invalid_option_combinations_with_replicas_raise_a_usage_error(options, monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("0123"))
     with pytest.raises(UsageError):
-        parse_job(parse([*options.split(), "train.py"], {}), {})
+        job_of(parse([*options.split(), "train.py"], {}), {})
 
 
 def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeypatch):
@@ -68,12 +72,10 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
         ],
         {},
     )
-    job = parse_job(line, {})
+    job = job_of(line, {})
     assert group_environment(job, job.placements[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
-    group = parse(group_command(job, job.placements[1], line, LIGHTHOUSE), {})
-    assert (group.script, group.arguments) == (line.script, line.arguments)
-    names = ("replicas", "nproc_per_node", "max_restarts", "redirects", "module")
-    assert [group.options[name] for name in names] == [None, 2, 3, 3, True]
+    group = group_config(job, job.placements[1], LIGHTHOUSE)
+    assert (group.nproc_per_node, group.max_restarts, group.logs_specs.redirects) == (2, 3, 3)
 
 
 @pytest.mark.parametrize(
@@ -92,26 +94,24 @@ def test_without_nvml_cuda_visible_devices_is_split_among_the_groups_if_it_lists
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
     monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
     environment = {"CUDA_VISIBLE_DEVICES": visible_devices}
-    job = parse_job(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
+    job = job_of(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
     groups = [group_environment(job, placement, LIGHTHOUSE, environment) for placement in job.placements]
     assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)
 
 
 def test_under_slurm_the_task_id_determines_the_group_and_the_node_rank_within_it():
     line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
-    job = parse_job(line, SLURM)
+    job = job_of(line, SLURM)
     assert (job.job_id, job.external_lighthouse, job.placements[0][:3]) == (
         "slurm-9.0",
         LIGHTHOUSE,
         (1, 2, 1),
     )
-    assert "--forward-signals=USR1" in group_command(job, job.placements[0], line, LIGHTHOUSE)
+    assert group_config(job, job.placements[0], LIGHTHOUSE).forward_signals == "USR1"
 
 
 def test_training_progress_resets_the_restart_count_only_if_max_restarts_is_not_given():
-    jobs = [
-        parse_job(parse(["--replicas=2", *more, "train.py"], {}), {}) for more in ([], ["--max-restarts=3"])
-    ]
+    jobs = [job_of(parse(["--replicas=2", *more, "train.py"], {}), {}) for more in ([], ["--max-restarts=3"])]
     assert [(job.max_restarts, job.reset_on_progress) for job in jobs] == [(3, True), (3, False)]
 
 
@@ -126,6 +126,6 @@ def test_the_quorum_timeout_is_passed_to_each_agent_as_its_rendezvous_connect_ti
     ]
     environment = SLURM | {"PROCGUARD_QUORUM_TIMEOUT_SEC": "900"}
     line = parse(options, environment)
-    job = parse_job(line, environment)
-    conf = parse(group_command(job, job.placements[0], line, LIGHTHOUSE), {}).options["rdzv_conf"]
+    job = job_of(line, environment)
+    conf = group_config(job, job.placements[0], LIGHTHOUSE).rdzv_configs
     assert {key: float(value) for key, value in conf.items()} == {"connect_timeout": 900, "join_timeout": 7}

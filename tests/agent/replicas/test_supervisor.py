@@ -1,6 +1,6 @@
 """End-to-end tests of ``procguard-run --replicas`` with real processes.
 
-The launcher is the ``procguard-run --replicas`` process. It starts one agent, a torchrun-like process, for
+The launcher is the ``procguard-run --replicas`` process. It runs one agent for
 each data-parallel replica group ("group"), and each agent runs that group's workers. The lighthouse is the
 server that coordinates the groups, as in torchft. The launcher starts one unless it is given an address.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 
 import psutil
 import pytest
@@ -71,18 +72,46 @@ def test_only_the_failed_group_restarts_and_no_group_restarts_after_one_has_fini
     assert "Restarted the lighthouse" in errors
 
 
-def test_a_killed_agent_is_restarted_and_sigterm_to_the_launcher_stops_all_groups(run, tmp_path):
+FAULTY_LAUNCHER = """\
+import os
+from procguard.agent.command_line.cli import main
+from procguard.agent.worker_monitor import WorkerMonitor
+
+def check(self, original=WorkerMonitor.check, **options):
+    if os.path.exists("bug") and "replica1" in self._events._common["run_id"]:
+        os.remove("bug")
+        raise KeyError("a bug in the agent")
+    original(self, **options)
+
+WorkerMonitor.check = check
+main()
+"""
+
+
+@pytest.mark.core
+def test_an_error_in_one_agent_restarts_only_its_group_and_sigterm_stops_all_groups(job, tmp_path):
     with Lighthouse("--port=0") as lighthouse:
         address = lighthouse.listening().address
-        job = run(SCRIPT, PET_REPLICAS="2", PROCGUARD_LIGHTHOUSE=address)
-        psutil.Process(starts(tmp_path, 1, 1)[0]).parent().kill()
-        pids = starts(tmp_path, 1, 2) + starts(tmp_path, 0, 1)
-        job.terminate()
-        output, errors = job.communicate()
-    assert job.returncode == 128 + signal.SIGTERM, errors
-    assert address.rpartition(":")[2] in output
-    # The killed agent's worker may still be a zombie, which counts as exited
-    assert not any(map(lives, pids))
+        variables = {"PET_REPLICAS": "2", "PROCGUARD_LIGHTHOUSE": address}
+        launcher = job.launch(SCRIPT, launcher=(sys.executable, "-c", FAULTY_LAUNCHER), **variables)
+        (survivor,), (first,) = starts(tmp_path, 0, 1), starts(tmp_path, 1, 1)
+        assert {psutil.Process(pid).ppid() for pid in (survivor, first)} == {launcher.pid}
+        (tmp_path / "bug").touch()
+        second = starts(tmp_path, 1, 2)[1]
+        assert [lives(pid) for pid in (survivor, first, second)] == [True, False, True]
+        launcher.terminate()
+        assert launcher.wait() == 128 + signal.SIGTERM, launcher.output
+    assert address.rpartition(":")[2] in launcher.output
+    assert "[replica 1] KeyError: 'a bug in the agent'" in launcher.output
+    assert "its agent raised KeyError" in launcher.output
+    assert not lives(survivor) and not lives(second)
+
+
+def test_a_node_check_sees_the_environment_of_its_group(run, tmp_path):
+    check = "--node-check=sh -c 'touch checked-$REPLICA_GROUP_ID'"
+    job = run("pass", "--replicas=2", check, f"--master-port={reserve_ports()}")
+    job.communicate()
+    assert {each.name for each in tmp_path.glob("checked-*")} == {"checked-0", "checked-1"}
 
 
 def test_the_launcher_exits_with_the_exit_code_of_the_workers_if_all_groups_fail(run):
@@ -104,15 +133,12 @@ def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, t
     assert len(starts(tmp_path, 0, 2)) == 2
 
 
-def test_one_sigterm_to_both_agent_and_launcher_is_graceful_and_a_second_one_kills_the_workers(run, tmp_path):
-    """The launcher forwards its SIGTERM to the agent, which must not count it as a second signal."""
+def test_one_sigterm_is_graceful_and_a_second_one_kills_the_workers(run, tmp_path):
     handler = "import signal; signal.signal(15, lambda *_: open('stopping', 'w').close())\n"
     job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={reserve_ports()}")
     pids = starts(tmp_path, 0, 1) + starts(tmp_path, 1, 1)
-    agent = psutil.Process(pids[0]).parent()
-    agent.terminate()
-    until((tmp_path / "stopping").exists, "the first signal arrives")
     job.terminate()
+    until((tmp_path / "stopping").exists, "the first signal arrives")
     next(line for line in job.stderr if line.startswith("[replica 1]") and "Still waiting" in line)
     finish(tmp_path, 0)
     until((tmp_path / "saved").exists, "the worker stops gracefully")

@@ -9,7 +9,6 @@ import json
 import os
 import signal
 
-import psutil
 import pytest
 
 from tests.harness.ports import reserve_ports
@@ -88,7 +87,7 @@ def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica
     (training.directory / "raise-10").touch()
     training.wait_for_both_replicas(excluded_pids=[pid])
     pid = training.last("10")[0]
-    psutil.Process(pid).parent().terminate()
+    os.kill(pid, signal.SIGTERM)
     training.wait_for_both_replicas(excluded_pids=[pid])
     os.kill(training.last("11")[0], signal.SIGSTOP)
     step = training.last("00")[1]

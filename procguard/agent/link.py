@@ -1,0 +1,150 @@
+"""What the launcher and the agent of one group share.
+
+A *group* is the workers of one ``torch.distributed`` world on this node. A job without ``--replicas`` has one
+group, whose agent runs on the main thread. Otherwise each group's agent has a thread.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import ChainMap
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from procguard.client.departure import INTERRUPTION_SUFFIX
+from procguard.errors import SignalException
+from procguard.process.manager import ProcessManager
+from procguard.system.signals import signal_name
+from procguard.wire.messages import LeaveReason
+
+STDOUT_FD, STDERR_FD = 1, 2
+MAX_RESTARTS = 3
+UNLIMITED_RESTARTS = 1_000_000
+"""A ``--max-restarts`` value that an agent never reaches. Used if a ``RestartBudget`` is the limit."""
+
+
+class RestartBudget:
+    """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
+
+    def __init__(self, limit: int, *, reset_on_progress: bool) -> None:
+        self.limit = limit
+        self._reset_on_progress = reset_on_progress
+        self._used = 0
+
+    def record_progress(self) -> None:
+        if self._reset_on_progress:
+            self._used = 0
+
+    def has_room(self, *, after_progress: bool) -> bool:
+        """Return whether another restart would be within the limit."""
+        return (0 if after_progress and self._reset_on_progress else self._used) < self.limit
+
+    def try_consume(self) -> bool:
+        """Count a restart. Returns False if it exceeds the limit."""
+        self._used += 1
+        return self._used <= self.limit
+
+
+class Progress(NamedTuple):
+    """``has_final_result`` is False while a restart of the agent could change the outcome."""
+
+    attempt: int = 0
+    step: int | None = None
+    has_final_result: bool = False
+
+
+@dataclass
+class GroupLink:
+    """Connects one run of an agent to the launcher. The defaults are those of a job without replicas.
+
+    Attributes:
+        replica: The group's name, or empty without ``--replicas``.
+        variables: What the group's processes get in addition to ``os.environ``, which all groups share.
+        streams: Where the group's stdout and stderr go.
+        processes: Runs the workers of all groups. Separate managers would reap each other's workers.
+        budget: Limits consecutive restarts without progress, in place of ``--max-restarts``.
+        job_nodes: The size of a job with replicas.
+        first_gpu: The launcher's index of the group's first GPU.
+        has_job_ended: Set by the launcher. While it is True, the agent does not restart its workers.
+        progress: Set by the agent.
+    """
+
+    replica: str = ""
+    variables: dict[str, str] = field(default_factory=dict)
+    streams: Mapping[int, int] = field(default_factory=lambda: {STDOUT_FD: STDOUT_FD, STDERR_FD: STDERR_FD})
+    processes: ProcessManager | None = None
+    budget: RestartBudget | None = None
+    departure_file: Path | None = None
+    job_nodes: int = 0
+    first_gpu: int = 0
+    has_job_ended: bool = False
+    progress: Progress = field(default_factory=Progress)
+
+    def __post_init__(self) -> None:
+        self._lock = threading.Lock()
+        self._on_signal: Callable[[int], None] | None = None
+        self._early_signal: int | None = None
+
+    @property
+    def environment(self) -> Mapping[str, str]:
+        return ChainMap(self.variables, os.environ)
+
+    @property
+    def worker_prefix(self) -> str:
+        """The beginning of the workers' names in the ``ProcessManager``."""
+        return f"replica-{self.replica}-local-rank-" if self.replica else "local-rank-"
+
+    @property
+    def restarts_need_snapshot(self) -> bool:
+        """Whether restarts were not requested, and are only the default of ``--checkpoint-dir``."""
+        return self.budget is not None and not self.replica
+
+    def has_restart_left(self, *, has_stepped: bool) -> bool:
+        return self.budget is None or self.budget.has_room(after_progress=has_stepped)
+
+    def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
+        """Return why the workers must not be restarted, or an empty string if they may be.
+
+        Args:
+            has_stepped: The last attempt committed a training step. This resets the restart count.
+            has_failed: The last attempt failed. Only failures count toward the restart limit.
+        """
+        if self.has_job_ended:
+            return "not restarting, because the job has ended"
+        if self.budget is None:
+            return ""
+        if has_stepped:
+            self.budget.record_progress()
+        if has_failed and not self.budget.try_consume():
+            return f"{self.budget.limit} consecutive restarts committed no step (see --max-restarts)"
+        return ""
+
+    def report(self, attempt: int, step: int | None, *, has_final_result: bool = False) -> None:
+        self.progress = Progress(attempt, None if step is None else max(0, step), has_final_result)
+
+    def set_stop_reason(self, reason: LeaveReason | None) -> None:
+        """Tell the workers why the agent is about to signal them. None clears the reason."""
+        if self.departure_file is not None:
+            with suppress(OSError):
+                path = self.departure_file.with_suffix(INTERRUPTION_SUFFIX)
+                path.write_text("" if reason is None else reason.name, encoding="utf-8")
+
+    def receive_signals(self, on_signal: Callable[[int], None]) -> None:
+        """Called by the agent before it starts workers. Raises ``SignalException`` after an early stop."""
+        with self._lock:
+            if self._early_signal is not None:
+                raise SignalException(f"received {signal_name(self._early_signal)}", self._early_signal)
+            self._on_signal = on_signal
+
+    def send_signal(self, number: int, *, is_stop: bool) -> bool:
+        """Return False if the agent is still connecting. After a stop signal, it then starts no workers."""
+        with self._lock:
+            if (on_signal := self._on_signal) is None:
+                self._early_signal = number if is_stop else self._early_signal
+                return False
+        on_signal(number)
+        return True
