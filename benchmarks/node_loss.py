@@ -23,7 +23,7 @@ import click
 from benchmarks import network_link
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from nemesis.hosts import Hosts, host_name
-from procguard.admin.lease import read_lease
+from procguard.lighthouse.lease import read_lease
 
 JOURNAL = "journal.jsonl"
 NODES, RANKS = 2, 2

@@ -101,6 +101,9 @@ MOVED = {
     "adapters.torch.manager.lone_membership": "client.membership.lone_membership",
     "adapters.torch.manager.writer_election": "client.writer_election",
     "adapters.torch.groups.ranks": "client.ranks",
+    # Release f66c57f3
+    "admin.lease": "lighthouse.lease",
+    "admin.report": "report",
     **{
         f"{parent}.{module}": f"{parent}.{package}.{module}"
         for (parent, package), modules in _GROUPED.items()

@@ -18,11 +18,11 @@ from datetime import datetime
 
 import click
 
-from procguard.admin.lease import find_lighthouse
 from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find, parsed, timeout_of
 from procguard.cli import health
 from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
+from procguard.lighthouse.lease import find_lighthouse
 from procguard.snapshots.storage.locations import locate
 from procguard.system.text import format_duration, join_names, printable, table, truncate
 from procguard.wire.rendezvous_messages import RunEnd

@@ -85,7 +85,7 @@ def _address_or_lease(context: click.Context, option: click.Parameter, value: st
         return not_empty(context, option, value)
     if value is not None:
         raise UsageError("--lighthouse and --checkpoint-dir both select a lighthouse; remove one")
-    from procguard.admin.lease import find_lighthouse
+    from procguard.lighthouse.lease import find_lighthouse
     from procguard.snapshots.storage.locations import locate
 
     try:

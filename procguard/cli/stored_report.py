@@ -7,13 +7,13 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from procguard.admin.report import store
-from procguard.admin.report.page import render_page
-from procguard.admin.report.record import CATEGORIES, Incident
-from procguard.admin.report.totals import Report, build_report
 from procguard.cli.incidents import format_cost, format_local_time, format_percent, pluralize
 from procguard.cli.report import TOP_FAILURES_SHOWN
 from procguard.errors import UsageError
+from procguard.report import store
+from procguard.report.page import render_page
+from procguard.report.record import CATEGORIES, Incident
+from procguard.report.totals import Report, build_report
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import format_duration, join_names, printable, table
 

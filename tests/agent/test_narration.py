@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from procguard.admin.report.record import Incident
 from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.replicas import ReplicaNarrator
 from procguard.agent.narration.wording import Errors
 from procguard.agent.narration.workers import WorkerNarrator
+from procguard.report.record import Incident
 from procguard.system.text import abridge
 
 KILLED = Incident(

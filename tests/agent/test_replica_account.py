@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from procguard.admin.report.record import Incident
-from procguard.admin.report.recorder import Recorder
 from procguard.agent.narration import supervised
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.witness import Witness
 from procguard.agent.spec import Diagnosis
+from procguard.report.record import Incident
+from procguard.report.recorder import Recorder
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from click.testing import CliRunner
 
-from procguard.admin.lease import read_lease
+from procguard.lighthouse.lease import read_lease
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import format_of

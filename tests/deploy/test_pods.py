@@ -19,7 +19,7 @@ import httpx
 import numpy as np
 import pytest
 
-from procguard.admin.lease import read_lease
+from procguard.lighthouse.lease import read_lease
 from procguard.transport.zmq.key_files import make_directory
 from tests.deploy.manifests import containers
 from tests.deploy.pods import Pod, skip_reason

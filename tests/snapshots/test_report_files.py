@@ -11,11 +11,11 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from procguard.admin.report import recorder as recorders
-from procguard.admin.report import store
-from procguard.admin.report.recorder import Recorder
 from procguard.cli.failures import report
 from procguard.errors import UsageError
+from procguard.report import recorder as recorders
+from procguard.report import store
+from procguard.report.recorder import Recorder
 from procguard.snapshots.inspection import checkpoints_at
 from procguard.snapshots.storage.locations import locate, storage_at
 from tests.harness.waiting import until

@@ -20,9 +20,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from procguard.admin.lease import append_lease, find_lighthouse, read_lease
 from procguard.agent.command_line import values
 from procguard.errors import CheckpointError, UsageError
+from procguard.lighthouse.lease import append_lease, find_lighthouse, read_lease
 from procguard.snapshots import owners, retention
 from procguard.snapshots.dcp_files import data_file
 from procguard.snapshots.directory import CheckpointDirectory

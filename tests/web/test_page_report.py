@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.admin.report.journal import Journal, described
-from procguard.admin.report.page import render_page
-from procguard.admin.report.totals import build_report
+from procguard.report.journal import Journal, described
+from procguard.report.page import render_page
+from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind
 from tests.web import browser as browsers
 

@@ -4,7 +4,7 @@
 - ``thread`` performs their I/O.
 - ``identity`` defines which launchers belong to one job.
 
-``procguard.admin.lease`` stores the lease, and ``procguard.lighthouse.roster`` is the lighthouse's side.
+``procguard.lighthouse.lease`` stores the lease, and ``procguard.lighthouse.roster`` is the lighthouse's side.
 """
 
 from __future__ import annotations

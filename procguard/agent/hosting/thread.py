@@ -20,16 +20,16 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from procguard.admin.lease import append_lease, read_lease
 from procguard.admin.query import Observer
-from procguard.admin.report.record import Outcome
-from procguard.admin.report.recorder import Recorder
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.hosting import core
 from procguard.agent.hosting.core import Hosting, Settings
 from procguard.agent.hosting.identity import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
+from procguard.lighthouse.lease import append_lease, read_lease
+from procguard.report.record import Outcome
+from procguard.report.recorder import Recorder
 from procguard.snapshots.keeper import READY_SUFFIX
 from procguard.snapshots.storage.locations import BucketUrl, locate
 from procguard.system.files import replace_file

@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal
 
-from procguard.admin.report.recorder import Recorder, Summary
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.wording import Errors, Line, counted, last_line, sentences
 from procguard.agent.narration.workers import WorkerNarrator
 from procguard.exit_codes import DONE
+from procguard.report.recorder import Recorder, Summary
 from procguard.system.signals import signal_name
 
 _log = logging.getLogger(__name__)

@@ -14,10 +14,10 @@ from math import inf
 
 from msgspec.structs import replace
 
-from procguard.admin.report.accounting import awaits_origin
-from procguard.admin.report.record import INCIDENTS_MAX, Incident
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
 from procguard.agent.narration.wording import Errors, Line, counted, event_line, on_hosts, predicate
+from procguard.report.accounting import awaits_origin
+from procguard.report.record import INCIDENTS_MAX, Incident
 from procguard.system.text import format_duration, join_names
 
 WITNESS_WAIT_S = 2.0

@@ -8,14 +8,14 @@ import time
 from collections import deque
 from collections.abc import Collection
 
-from procguard.admin.report.accounting import awaits_origin
-from procguard.admin.report.recorder import Recorder
 from procguard.agent.narration.account import Account, log_lines
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Started
 from procguard.agent.narration.replicas import WITNESS_WAIT_S, ReplicaNarrator
 from procguard.agent.narration.wording import predicate
 from procguard.agent.replicas.core import Log, Topic
 from procguard.client.console import delegate_to_trainers
+from procguard.report.accounting import awaits_origin
+from procguard.report.recorder import Recorder
 from procguard.system.text import join_names, printable
 
 _log = logging.getLogger(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from uuid import uuid4
 
-from procguard.admin.lease import read_lease
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, Locked, PortPair, bind_address, warn_off
 from procguard.agent.hosting.core import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
@@ -22,6 +21,7 @@ from procguard.client.options import DEFAULT_JOB
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, SIGNAL_BASE, STOPPED, UNFIT_NODE
+from procguard.lighthouse.lease import read_lease
 from procguard.lighthouse.roster import CLAIMS_S
 from procguard.snapshots.storage.locations import locate
 from procguard.system.network.addresses import LOOPBACK

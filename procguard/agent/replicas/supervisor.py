@@ -20,7 +20,6 @@ from pathlib import Path
 from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 
-from procguard.admin.report.recorder import Recorder
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.files.tee import Sink, Tee
 from procguard.agent.hosting.thread import HostingThread, recording
@@ -53,6 +52,7 @@ from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
 from procguard.exit_codes import DONE, SIGNAL_BASE, STOPPED
 from procguard.process.manager import ProcessManager
 from procguard.process.stop_signals import stop_signals
+from procguard.report.recorder import Recorder
 from procguard.system.proc import process_name
 from procguard.system.signals import signal_name, signal_number
 from procguard.transport.zmq.endpoints import ZmqMemberTransport

@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from procguard.admin.lease import LEASE_DIRECTORY
 from procguard.agent.hosting.identity import digest
 from procguard.agent.warm.plan import SeatImports
 from procguard.env import TrainerSettings
+from procguard.lighthouse.lease import LEASE_DIRECTORY
 from procguard.snapshots.storage.locations import locate
 from procguard.system.decoding import resolved
 from procguard.system.files import opened, write_all

@@ -1,4 +1,4 @@
-// The report of a job, which `admin/report/page.py` inlines into one file with its data.
+// The report of a job, which `report/page.py` inlines into one file with its data.
 
 import { html, render } from "./vendor/htm-preact.js";
 import { clean, count, counted, listed, percent, replicaName, span, timeOfDay } from "./format.js";

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from procguard.admin.lease import append_lease, read_lease
 from procguard.admin.query import Observer
 from procguard.agent.hosting import core
 from procguard.agent.hosting.thread import CLOSE_TIMEOUT_S, RECONNECT_S, UNUSED_S
 from procguard.env import Address
+from procguard.lighthouse.lease import append_lease, read_lease
 from procguard.wire.codec import try_decode
 from procguard.wire.roster_messages import Presence, RosterAnswer
 from sim.clock import Alarm

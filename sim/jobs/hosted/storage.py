@@ -1,4 +1,4 @@
-"""A shared directory in memory, on which the real ``admin.lease`` runs.
+"""A shared directory in memory, on which the real ``lighthouse.lease`` runs.
 
 Each system call takes time, so the calls of different nodes interleave, and a new file is briefly empty.
 """
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from random import Random
 from unittest.mock import patch
 
-from procguard.admin import lease
+from procguard.lighthouse import lease
 from sim.jobs.system import current_task
 
 ERROR_SHARE = 0.7
@@ -76,6 +76,6 @@ class SharedStorage:
 
 @contextmanager
 def virtual_storage() -> Iterator[None]:
-    """Make ``admin.lease`` accept a ``SharedStorage`` in place of a directory."""
+    """Make ``lighthouse.lease`` accept a ``SharedStorage`` in place of a directory."""
     with patch.object(lease, "storage_at", lambda storage, retry_s: storage):
         yield

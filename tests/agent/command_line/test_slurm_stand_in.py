@@ -9,9 +9,9 @@ from itertools import count
 
 import pytest
 
-from procguard.admin.lease import append_lease
 from procguard.agent.command_line import slurm_stand_in
 from procguard.agent.command_line.slurm_stand_in import StandIn
+from procguard.lighthouse.lease import append_lease
 from procguard.wire.lease_record import LeaseRecord
 
 REQUEUE, CANCEL = ("scontrol", "requeue", "7"), ("scancel", "7")

@@ -15,7 +15,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from procguard.admin.lease import read_lease
+from procguard.lighthouse.lease import read_lease
 from tests.harness.ports import master_port, reserve_ports
 from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse

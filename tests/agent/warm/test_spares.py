@@ -9,10 +9,10 @@ from contextlib import closing
 
 import pytest
 
-from procguard.admin.lease import LEASE_DIRECTORY, read_lease
 from procguard.agent.warm import shared_imports
 from procguard.agent.warm.plan import SeatImports
 from procguard.agent.warm.shared_imports import SharedImports
+from procguard.lighthouse.lease import LEASE_DIRECTORY, read_lease
 from tests.guard.processes import lives
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY

@@ -7,9 +7,9 @@ from itertools import permutations
 import msgspec
 import pytest
 
-from procguard.admin.report.accounting import LOST_UNSEEN, Entry, apply
-from procguard.admin.report.record import LaunchRecord
-from procguard.admin.report.totals import build_report
+from procguard.report.accounting import LOST_UNSEEN, Entry, apply
+from procguard.report.record import LaunchRecord
+from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind, FeedEvent
 
 

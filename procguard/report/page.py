@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from procguard.admin.report.record import CATEGORIES
-from procguard.admin.report.store import PAGE_TITLE
-from procguard.admin.report.totals import Report
+from procguard.report.record import CATEGORIES
+from procguard.report.store import PAGE_TITLE
+from procguard.report.totals import Report
 
 ASSETS = Path(__file__).parents[2] / "web" / "page"
 MODULES = ("vendor/htm-preact.js", "format.js", "report.js")

@@ -7,8 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from procguard.admin.lease import LEASE_DIRECTORY, RECORDS_KEPT, append_lease, find_lighthouse, read_lease
 from procguard.errors import LighthouseUnreachable
+from procguard.lighthouse.lease import (
+    LEASE_DIRECTORY,
+    RECORDS_KEPT,
+    append_lease,
+    find_lighthouse,
+    read_lease,
+)
 from procguard.wire.lease_record import LeaseRecord
 
 

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from procguard.admin.report.record import (
+from procguard.exit_codes import STOPPED
+from procguard.report.record import (
     DIVERGENCES_MAX,
     FEEDS_MAX,
     HOSTS_MAX,
@@ -31,7 +32,6 @@ from procguard.admin.report.record import (
     Rollback,
     Span,
 )
-from procguard.exit_codes import STOPPED
 from procguard.wire.feed_messages import ORIGIN_KINDS, EventKind, FeedEvent
 from procguard.wire.messages import Cause, CauseKind
 

@@ -7,12 +7,12 @@ from copy import deepcopy
 import msgspec
 import pytest
 
-from procguard.admin.report import accounting
-from procguard.admin.report.journal import Journal, described
-from procguard.admin.report.totals import build_report
 from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
+from procguard.report import accounting
+from procguard.report.journal import Journal, described
+from procguard.report.totals import build_report
 from procguard.wire.codec import decode, encode
 from procguard.wire.divergence import OUTVOTED_MARKER, StateChecksum, append_checksum
 from procguard.wire.feed_messages import EventKind, FeedRequest

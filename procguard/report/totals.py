@@ -10,8 +10,8 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from procguard.admin.report.accounting import closed
-from procguard.admin.report.record import (
+from procguard.report.accounting import closed
+from procguard.report.record import (
     CATEGORIES,
     INCIDENTS_MAX,
     SPANS_MAX,

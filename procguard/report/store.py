@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import msgspec
 
-from procguard.admin.report.record import VERSION, LaunchRecord
+from procguard.report.record import VERSION, LaunchRecord
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.local import NotRegularFile
 from procguard.system.decoding import resolved

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from procguard.admin.report.accounting import Entry, apply
-from procguard.admin.report.record import LaunchRecord
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
+from procguard.report.accounting import Entry, apply
+from procguard.report.record import LaunchRecord
 from procguard.system.progress import WARMUP_STEPS
 from procguard.system.text import abridge, format_duration
 from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent

@@ -19,13 +19,13 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from procguard.admin.query import RECONNECT_AFTER_S, Observer
-from procguard.admin.report import store
-from procguard.admin.report.accounting import closed
-from procguard.admin.report.journal import Journal, described
-from procguard.admin.report.page import render_page
-from procguard.admin.report.record import Incident, LaunchRecord, Outcome, goodput
-from procguard.admin.report.totals import build_report
 from procguard.errors import UsageError
+from procguard.report import store
+from procguard.report.accounting import closed
+from procguard.report.journal import Journal, described
+from procguard.report.page import render_page
+from procguard.report.record import Incident, LaunchRecord, Outcome, goodput
+from procguard.report.totals import build_report
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import printable
