@@ -12,8 +12,8 @@ from procguard.cli.report import TOP_FAILURES_SHOWN
 from procguard.errors import UsageError
 from procguard.report import store
 from procguard.report.page import render_page
-from procguard.report.record import CATEGORIES, Incident
-from procguard.report.totals import Report, build_report
+from procguard.report.record import Incident
+from procguard.report.totals import Report, build_report, losses
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import format_duration, join_names, printable, table
 
@@ -51,11 +51,12 @@ def _lines(report: Report) -> Iterator[str]:
     outcome, failures = (last.outcome or "last seen").capitalize(), pluralize(report.failures, "failure")
     yield f"{outcome} at step {report.step}, {format_local_time(last.ended_at)}."
     ratio = "" if report.goodput is None else f", {format_percent(report.goodput)} goodput"
-    loss = format_cost(report.steps_lost, report.lost_s, " and ")
+    lost_s = sum(losses(report).values())
+    loss = format_cost(report.steps_lost, lost_s, " and ")
     yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."
     yield from report.warnings
-    lost = [(CATEGORIES[key], format_duration(seconds)) for key, seconds in report.lost_by_category.items()]
-    yield from _section("Lost time", (), lost if report.lost_s else [])
+    lost = [(label, format_duration(seconds)) for label, seconds in losses(report).items()]
+    yield from _section("Lost time", (), lost if lost_s else [])
     causes = [
         (
             str(each.count),

@@ -13,9 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from procguard.report.record import CATEGORIES
 from procguard.report.store import PAGE_TITLE
-from procguard.report.totals import Report
+from procguard.report.totals import Report, losses
 
 ASSETS = Path(__file__).parents[2] / "web" / "page"
 MODULES = ("vendor/htm-preact.js", "format.js", "report.js")
@@ -33,7 +32,9 @@ def render_page(report: Report) -> str:
         f"'sha256-{b64encode(sha256(s.encode()).digest()).decode()}'" for s in (imports, _START)
     )
     # Without "<", no name or message can end the element that holds the data.
-    data = json.dumps({"report": msgspec.to_builtins(report), "labels": CATEGORIES}).replace("<", "\\u003c")
+    data = json.dumps({"report": msgspec.to_builtins(report), "losses": losses(report)}).replace(
+        "<", "\\u003c"
+    )
     return f"""<!doctype html>
 <html lang="en">
 <head>

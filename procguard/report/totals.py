@@ -64,7 +64,13 @@ class Report(Struct):
     goodput: float | None
     observed_s: float
     lost_s: float
+    """The time for which the whole job paused or repeated steps."""
     lost_by_category: dict[str, float]
+    reduced_s: float
+    """The time that the job trained without some replicas, weighted by their share.
+
+    Together with ``lost_s``, this is all of ``observed_s`` that the goodput does not count.
+    """
     steps_lost: int
     causes: list[RootCause]
     host_failures: list[tuple[str, int]]
@@ -74,6 +80,12 @@ class Report(Struct):
     spans: list[Span]
     pauses: list[tuple[float, float]]
     warnings: list[str]
+
+
+def losses(report: Report) -> dict[str, float]:
+    """Return the seconds of everything that lowers the goodput, by label."""
+    paused = {CATEGORIES[key]: seconds for key, seconds in report.lost_by_category.items()}
+    return paused | {"Fewer replicas": report.reduced_s}
 
 
 def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Report:
@@ -121,6 +133,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         observed_s,
         sum(lost.values()),
         lost,
+        max(0.0, observed_s - productive_s - sum(lost.values())),
         steps_lost,
         _causes(incidents),
         hosts.most_common(),

@@ -12,7 +12,7 @@ from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.report import accounting
 from procguard.report.journal import Journal, described
-from procguard.report.totals import build_report
+from procguard.report.totals import build_report, losses
 from procguard.wire.codec import decode, encode
 from procguard.wire.divergence import OUTVOTED_MARKER, StateChecksum, append_checksum
 from procguard.wire.feed_messages import EventKind, FeedRequest
@@ -85,6 +85,8 @@ def test_a_lost_node_costs_the_discarded_step_detection_restart_and_healing(monk
     report = job.report()
     assert lost(report) == {"repeated": 0.5, "detection": 1, "restart": 2, "healing": 3}
     assert report.goodput == pytest.approx((11 + 6 * 2 / 3) / 23.5)
+    assert losses(report)["Fewer replicas"] == pytest.approx(6 / 3)
+    assert sum(losses(report).values()) == pytest.approx((1 - report.goodput) * report.observed_s)
     (one,) = report.incidents
     assert (one.step, one.hosts, one.remaining, one.replicas) == (11, ("node-c",), 2, 3)
     assert (one.back_step, one.healed_from, one.steps_lost) == (18, source, 0)

@@ -80,12 +80,12 @@ function recoveryOf({ kind, back_s, healed_from, steps_lost }) {
   ].filter(Boolean).join(", ");
 }
 
-function Report({ report, labels }) {
+function Report({ report, losses }) {
   const [tone, outcome] = outcomeOf(report.launches.at(-1));
   const facts = {
     Goodput: report.goodput === null ? "unknown" : percent(report.goodput),
     "Time observed": duration(report.observed_s),
-    "Time lost": duration(report.lost_s),
+    "Time lost": duration(report.lost_s + report.reduced_s),
     Failures: count(report.failures),
     "Steps rolled back": count(report.steps_lost),
   };
@@ -97,7 +97,7 @@ function Report({ report, labels }) {
     <${HostTimeline} report=${report} />
     <section class="charts">
       <${Bars} name="lost" title="Where the lost time went" format=${duration}
-        rows=${Object.entries(labels).map(([key, label]) => [label, report.lost_by_category[key]])} />
+        rows=${Object.entries(losses)} />
       <${Bars} name="hosts" title="Hosts that failed most" format=${count} rows=${report.host_failures.slice(0, HOSTS_SHOWN_MAX)} />
     </section>
     <${Table} name="root-cause" title="Root causes" headings=${["Cause", "Hosts", "Count", "Time lost"]}
