@@ -43,5 +43,6 @@ class OutlierRuns:
 def latest_run(storage: Storage) -> tuple[int, int] | None:
     """Return the first and the last recorded step, or None if there is no intact record."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(storage.read(FILE, 100), type=resolved(tuple[int, int]))
+        first, last = msgspec.json.decode(storage.read(FILE, 100), type=resolved(tuple[int, int]))
+        return first, last
     return None

@@ -125,7 +125,7 @@ def for_other_ranks(saved: dict[str, Any], batches: int) -> dict[str, Any]:
         for plan in saved["plans"]
         if "start" in plan
     ]
-    others = {"plans": {}, "reused": []}
+    others: dict[str, Any] = {"plans": {}, "reused": []}
     return saved | {"batches": batches, "plans": plans, "own": None, "others": others, "is_exact": False}
 
 
