@@ -16,7 +16,7 @@ import msgspec
 from procguard.report.store import PAGE_TITLE
 from procguard.report.totals import Report, losses
 
-ASSETS = Path(__file__).parents[2] / "web" / "page"
+ASSETS = Path(__file__).parents[1] / "web" / "page"
 MODULES = ("vendor/htm-preact.js", "format.js", "report.js")
 LICENSES = ("vendor/preact-LICENSE.txt", "vendor/htm-LICENSE.txt")
 _START = 'import "report.js";'

@@ -448,9 +448,13 @@ class TrainingManager(Manager):
         if self._checkpoints:
             if stops := self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED):
                 self._checkpoints.snapshots.announce_stop()
-            self._checkpoints.finish(
-                has_failed=reason is LeaveReason.FAILED, is_complete=reason is LeaveReason.FINISHED
-            )
+            try:
+                self._checkpoints.finish(
+                    has_failed=reason is LeaveReason.FAILED, is_complete=reason is LeaveReason.FINISHED
+                )
+            except ProcGuardError:
+                super().shutdown(wait=False)
+                raise
         super().shutdown(wait, finished=finished)
         if stops:
             raise SystemExit(STOPPED)

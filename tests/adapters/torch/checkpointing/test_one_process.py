@@ -565,6 +565,7 @@ def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(
     monkeypatch.setattr(layouts.SyncedFile, "sync", raise_disk_full)
     with pytest.raises(CheckpointError, match="No space left"):
         train(tmp_path, 9, checkpoint_every=3, after_step=after_step)
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL, "the Manager has shut down"
     assert len(errors) == 7
     assert "No space left" in errors[-1]
     assert {path: data for path, data in contents(tmp_path).items() if data} == {
