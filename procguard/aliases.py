@@ -43,6 +43,10 @@ ALIASES: dict[str, tuple[str, ...]] = {
     ),
     "adapters.torch.trainer_replica": ("adapters.torch.setup.builder",),
     "adapters.torch.verifying_manager": ("adapters.torch.manager.training_manager",),
+    # Release f66c57f3, which ran each replica group's agent in a process
+    "agent.replicas.link": ("agent.link",),
+    "agent.warm.spare_agent": ("agent.warm.standby",),
+    "agent.warm.spare_program": ("agent.warm.standby",),
     # ProcGuard 0.x
     "adapters.base": ("adapters.communication.base", "transport.base"),
     "adapters.mock_adapter": ("adapters.communication.mock",),
@@ -104,6 +108,7 @@ MOVED = {
     # Release f66c57f3
     "admin.lease": "lighthouse.lease",
     "admin.report": "report",
+    "agent.replicas.budget": "agent.budget",
     **{
         f"{parent}.{module}": f"{parent}.{package}.{module}"
         for (parent, package), modules in _GROUPED.items()

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from procguard.agent.budget import RestartBudget
 from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.errors import SignalException
 from procguard.process.manager import ProcessManager
@@ -22,31 +23,6 @@ from procguard.system.signals import signal_name
 from procguard.wire.messages import LeaveReason
 
 STDOUT_FD, STDERR_FD = 1, 2
-MAX_RESTARTS = 3
-UNLIMITED_RESTARTS = 1_000_000
-"""A ``--max-restarts`` value that an agent never reaches. Used if a ``RestartBudget`` is the limit."""
-
-
-class RestartBudget:
-    """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
-
-    def __init__(self, limit: int, *, reset_on_progress: bool) -> None:
-        self.limit = limit
-        self._reset_on_progress = reset_on_progress
-        self._used = 0
-
-    def record_progress(self) -> None:
-        if self._reset_on_progress:
-            self._used = 0
-
-    def has_room(self, *, after_progress: bool) -> bool:
-        """Return whether another restart would be within the limit."""
-        return (0 if after_progress and self._reset_on_progress else self._used) < self.limit
-
-    def try_consume(self) -> bool:
-        """Count a restart. Returns False if it exceeds the limit."""
-        self._used += 1
-        return self._used <= self.limit
 
 
 class Progress(NamedTuple):

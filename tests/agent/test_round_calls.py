@@ -39,7 +39,7 @@ class CanceledDuringJoin(StandaloneRendezvous):
 
 def test_a_round_canceled_during_join_emits_the_joined_event_before_the_canceled_event() -> None:
     posted: list[core.Event] = []
-    readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, "null", {})
+    readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, None, {})
     rendezvous = CanceledDuringJoin()
     calls = RoundCalls(rendezvous, readiness, posted.append, events)
     calls.join()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from procguard.agent.link import UNLIMITED_RESTARTS
+from procguard.agent.budget import UNLIMITED_RESTARTS
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.wording import Errors, Line, event_line
 from procguard.system.text import format_duration, join_names

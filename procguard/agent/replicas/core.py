@@ -20,7 +20,7 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from procguard.agent.link import RestartBudget
+from procguard.agent.budget import RestartBudget
 from procguard.agent.narration.wording import counted
 from procguard.exit_codes import (
     DO_NOT_RETRY,

@@ -20,11 +20,12 @@ from pathlib import Path
 from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 
+from procguard.agent.budget import RestartBudget
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.files.tee import Sink, Tee
 from procguard.agent.hosting.thread import HostingThread, recording
 from procguard.agent.launch import run_group, shutdown_timeout
-from procguard.agent.link import STDERR_FD, STDOUT_FD, GroupLink, RestartBudget
+from procguard.agent.link import STDERR_FD, STDOUT_FD, GroupLink
 from procguard.agent.narration.account import Account
 from procguard.agent.narration.supervised import ReplicaAccount
 from procguard.agent.narration.wording import counted

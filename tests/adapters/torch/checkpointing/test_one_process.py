@@ -11,6 +11,7 @@ import errno
 import random
 import re
 import shutil
+import signal
 import threading
 import zlib
 from collections import Counter, OrderedDict
