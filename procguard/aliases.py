@@ -108,7 +108,6 @@ MOVED = {
     # Release f66c57f3
     "admin.lease": "lighthouse.lease",
     "admin.report": "report",
-    "agent.replicas.budget": "agent.budget",
     **{
         f"{parent}.{module}": f"{parent}.{package}.{module}"
         for (parent, package), modules in _GROUPED.items()

@@ -55,7 +55,7 @@ PURE = {
     "agent.diagnosis.root_cause",
     "agent.diagnosis.blockages",
     "agent.diagnosis.wording",
-    "agent.budget",
+    "agent.replicas.budget",
     "agent.replicas.core",
     "agent.replicas.layout",
     "agent.warm.packages",

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.agent.budget import RestartBudget
+from procguard.agent.replicas.budget import RestartBudget
 from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.errors import SignalException
 from procguard.process.manager import ProcessManager

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from procguard.agent import core
-from procguard.agent.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
 from procguard.agent.core import AgentCore, Outcome, OutcomeKind
 from procguard.agent.link import GroupLink
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
 from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous

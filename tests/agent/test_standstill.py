@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from procguard.agent.budget import RestartBudget
 from procguard.agent.diagnosis.motion import positions
+from procguard.agent.replicas.budget import RestartBudget
 from procguard.agent.watch.standstill import Activity
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook

@@ -9,7 +9,6 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from procguard.agent.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
 from procguard.agent.command_line import slurm
 from procguard.agent.command_line.launch_config import build_launch_config, command
 from procguard.agent.command_line.options import CommandLine, parse
@@ -18,6 +17,7 @@ from procguard.agent.files.launch_directory import launch_directory
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
 from procguard.agent.narration.account import Account
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
 from procguard.errors import ChildFailedError, ProcGuardError, SignalException, UsageError
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.system import ctrl_c

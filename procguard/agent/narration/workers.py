@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from procguard.agent.budget import UNLIMITED_RESTARTS
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.wording import Errors, Line, event_line
+from procguard.agent.replicas.budget import UNLIMITED_RESTARTS
 from procguard.system.text import format_duration, join_names
 
 DIAGNOSIS_WAIT_S = 2.0

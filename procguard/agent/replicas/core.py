@@ -20,8 +20,8 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
-from procguard.agent.budget import RestartBudget
 from procguard.agent.narration.wording import counted
+from procguard.agent.replicas.budget import RestartBudget
 from procguard.exit_codes import (
     DO_NOT_RETRY,
     DONE,

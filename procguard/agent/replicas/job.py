@@ -10,12 +10,12 @@ from copy import copy
 from dataclasses import dataclass, replace
 from uuid import uuid4
 
-from procguard.agent.budget import MAX_RESTARTS, UNLIMITED_RESTARTS
 from procguard.agent.command_line import devices
 from procguard.agent.command_line.launch_config import build_launch_config
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.environment import VISIBLE_DEVICES
 from procguard.agent.launch import LaunchConfig, config_variables
+from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.watch import health_port
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT

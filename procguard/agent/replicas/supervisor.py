@@ -20,7 +20,6 @@ from pathlib import Path
 from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 
-from procguard.agent.budget import RestartBudget
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.files.tee import Sink, Tee
 from procguard.agent.hosting.thread import HostingThread, recording
@@ -30,6 +29,7 @@ from procguard.agent.narration.account import Account
 from procguard.agent.narration.supervised import ReplicaAccount
 from procguard.agent.narration.wording import counted
 from procguard.agent.replicas import core
+from procguard.agent.replicas.budget import RestartBudget
 from procguard.agent.replicas.core import AgentStatus, Supervision
 from procguard.agent.replicas.group import GroupEnded, GroupThread, line_prefix
 from procguard.agent.replicas.job import Job, group_config, group_environment, parse_job
