@@ -109,6 +109,7 @@ class _Observer:
         trainer.control = original(*args, **kwargs)
         self._max_steps = trainer.state.max_steps
         known = [trainer.model, *(getattr(trainer, name, None) for name in NOT_RESTORED)]
+        known += [each for each in (trainer.train_dataset, trainer.eval_dataset) if isinstance(each, list)]
         attributes = {"roots": self._roots, "known": known, "data": ("data_collator",)}
         attributes["always"] = [f"trainer.{name}" for name in ALWAYS_RESTORED]
         self._training = ObservedTraining(

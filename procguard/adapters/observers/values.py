@@ -41,7 +41,7 @@ class NotPlain(Exception):
     """The value is, or contains, an object that cannot be encoded."""
 
 
-def signature(value: Any, depth: int = 0) -> Any:
+def signature(value: Any, depth: int = 0, *, is_one_of_many: bool = False) -> Any:
     """Return something that compares equal for as long as ``value`` is unchanged. Raises ``NotPlain``."""
     if type(value) in SCALARS or isinstance(value, (enum.Enum, PurePath, torch.dtype)):
         return type(value), math.nan if type(value) is float and math.isnan(value) else value
@@ -51,7 +51,7 @@ def signature(value: Any, depth: int = 0) -> Any:
         _require_dense(value)
         if depth and isinstance(value, torch.nn.Parameter):  # it may be the model's, so look at it separately
             raise NotPlain
-        if value.numel() <= SAMPLED_ITEMS or value.is_inference():
+        if value.is_inference() or (value.numel() <= SAMPLED_ITEMS and not is_one_of_many):
             return object()  # saving it costs less than comparing it
         return id(value), internals.version_of(value), fingerprint([local(value)])
     if _is_numeric_array(value):
@@ -59,7 +59,8 @@ def signature(value: Any, depth: int = 0) -> Any:
         return value.shape, zlib.crc32(flat[:: len(flat) // SAMPLED_ITEMS + 1].tobytes())
     if not isinstance(value, CONTAINERS) or depth > DEPTH_MAX:
         raise NotPlain
-    return len(value), [signature(each, depth + 1) for each in _sample(value)]
+    is_one_of_many |= len(value) > SAMPLED_ITEMS
+    return len(value), [signature(each, depth + 1, is_one_of_many=is_one_of_many) for each in _sample(value)]
 
 
 def _sample(container: Any) -> Iterable[Any]:

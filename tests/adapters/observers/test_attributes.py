@@ -74,3 +74,12 @@ def test_a_load_undoes_a_hook_that_changed_an_unsaved_scalar():
     callback.is_ready = True
     attributes.load_state_dict(state)
     assert not callback.is_ready
+
+
+def test_a_long_list_of_small_tensors_is_saved_only_once_it_has_changed():
+    owner = torch.nn.Module()
+    owner.rows = [{"x": row} for row in torch.zeros(300, 2)]
+    attributes = Attributes(lambda: {"owner": owner}, model=owner)
+    assert attributes.state_dict() == {}
+    owner.rows[0]["x"].add_(1)
+    assert list(attributes.state_dict()["owner"]) == ["rows"]
