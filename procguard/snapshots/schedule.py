@@ -27,7 +27,7 @@ class Vote(NamedTuple):
     """A rank's input to the snapshot decision after a step."""
 
     skip_snapshot: bool = False
-    """True if a snapshot would exceed ``OVERHEAD``, or ``snapshot_every`` excludes this step."""
+    """True if a snapshot would exceed the overhead, or ``snapshot_every`` excludes this step."""
     wants_checkpoint: bool = False
     is_writing: bool = False
     """This rank is still writing a checkpoint to disk."""
@@ -72,7 +72,7 @@ class Schedule:
     Args:
         buffers: the indices of the snapshot buffers, oldest first.
         snapshot_every: the number of steps between snapshots. If None, snapshots are as frequent as
-            ``OVERHEAD`` allows. If 0, they are taken only for checkpoints. With any setting, the first steps
+            ``overhead`` allows. If 0, they are taken only for checkpoints. With any setting, the first steps
             also fill each buffer once.
         saved_at: when the newest checkpoint was written, or else when the job started.
         spare: the buffer to add once a rank needs mirrors. None if the job cannot have any.
@@ -87,8 +87,9 @@ class Schedule:
         saved_at: float,
         spare: int | None = None,
         mirrored: int | None = None,
+        overhead: float = OVERHEAD,
     ) -> None:
-        self.buffers = buffers
+        self.buffers, self._overhead = buffers, overhead
         self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
         self._unallocated = set(buffers)
         self._buffer_being_saved: int | None = None
@@ -130,7 +131,7 @@ class Schedule:
             skip_snapshot = self._snapshot_every == 0 or step % self._snapshot_every != 0
         else:
             cost_s = sum(self._costs) / max(1, len(self._costs))
-            skip_snapshot = cost_s > OVERHEAD * (now - self._copied_at)
+            skip_snapshot = cost_s > self._overhead * (now - self._copied_at)
         return Vote(skip_snapshot, is_writer and now >= self._due_at)
 
     def decide(self, agreed: Vote) -> Plan:

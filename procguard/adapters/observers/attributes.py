@@ -196,7 +196,8 @@ class Attributes:
                 continue
             try:
                 is_known = type(value) not in SCALARS and id(value) in self._known_ids
-                yield str(key), value, id(value) if is_known else values.signature(value)
+                signature = id(value) if is_known else values.signature(value, is_data=self._is_loader)
+                yield str(key), value, signature
             except NotPlain:
                 yield str(key), value, id(value)
         value = owner.value

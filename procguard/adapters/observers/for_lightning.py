@@ -57,6 +57,7 @@ class _Observer:
         wrap(patches, self._epochs, "on_run_start", self._begin_batches)
         wrap(patches, self._epochs, "advance", self._advance)
         wrap(patches, self._epochs._results, "update_metrics", torch.compiler.disable(self._update_metrics))
+        wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
         wrap(patches, self._epochs.val_loop, "_evaluation_step", with_progress)
         wrap(patches, self._fit, "on_run_end", self._finish)
         return original()
@@ -216,6 +217,11 @@ class _Observer:
     def _after_fetch(self, original: Method) -> None:
         self._listening.close()
         original()
+
+    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if self._trainer.lightning_module.automatic_optimization:
+            self._training.update_began(self._trainer.global_step + 1)
 
     def _end_step(self) -> None:
         if (total := self._epochs.batch_progress.total.ready) != self._total_batches:

@@ -92,6 +92,7 @@ class _Observer:
         wrap(patches, trainer, "_load_rng_state", self._load_rng_state)
         wrap(patches, trainer, "get_batch_samples", self._fetch)
         wrap(patches, handler, "on_step_begin", self._begin_step)
+        wrap(patches, handler, "on_pre_optimizer_step", self._begin_update)
         wrap(patches, handler, "on_prediction_step", with_progress)
         wrap(patches, trainer, "_finalize_training", self._finish)
         if hasattr(trainer, "get_resumed_dataloader"):
@@ -242,6 +243,10 @@ class _Observer:
                 f"{type(self._trainer).__name__} replaces the Trainer's loop, so --auto-prepare cannot "
                 "resume it. Run it without --auto-prepare, and with --max-restarts and its own checkpoints"
             )
+        return original(*args, **kwargs)
+
+    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._training.update_began(self._trainer.state.global_step + 1)
         return original(*args, **kwargs)
 
     def _finish(self, original: Method, *args: Any, **kwargs: Any) -> Any:

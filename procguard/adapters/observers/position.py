@@ -79,10 +79,14 @@ class DataPosition:
         else:
             try:
                 iterator = self._replay(saved, plans, iterate)
-            except Exception:
+            except Exception as error:
                 if not any(plan.get("placeholders") for plan in plans):
                     raise
-                # A wrapper looks into the batches, so it needs real ones.
+                _log.warning(
+                    "Loading the %d skipped batches again, because code around the loader reads them (%r)",
+                    saved["batches"],
+                    error,
+                )
                 plans = [plan | {"skipped": 0, "placeholders": 0, "workers": {}} for plan in plans]
                 iterator = self._replay(saved, plans, iterate)
         for tap, plan in zip(self._taps, plans, strict=False):

@@ -26,6 +26,7 @@ from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.client.healing.shards import local
 from procguard.client.progress import pause_progress, report_progress
 from procguard.errors import UsageError
+from procguard.snapshots.schedule import OVERHEAD
 from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
@@ -62,6 +63,9 @@ class ObservedTraining(Checkpointer):
         is_resuming: whether a state was loaded, and the loop has not yet returned to its position.
     """
 
+    _overhead = OVERHEAD / 2
+    """Following the loaders and the ranks' votes also take time, and the total must stay within 3%."""
+
     def __init__(
         self,
         training: Training,
@@ -95,6 +99,13 @@ class ObservedTraining(Checkpointer):
     @property
     def is_resuming(self) -> bool:
         return self._resumed is not None
+
+    def update_began(self, step: int) -> None:
+        """Call on all ranks before the optimizer step that completes ``step``, if that is known.
+
+        The ranks' vote then overlaps with the update. At the end of the step, it would be a barrier.
+        """
+        self._vote(max(self._step + 1, step))
 
     def step_ended(self, step: int) -> None:
         """Call on all ranks between two steps. ``step`` is the framework's own count."""

@@ -41,8 +41,11 @@ class NotPlain(Exception):
     """The value is, or contains, an object that cannot be encoded."""
 
 
-def signature(value: Any, depth: int = 0, *, is_one_of_many: bool = False) -> Any:
-    """Return something that compares equal for as long as ``value`` is unchanged. Raises ``NotPlain``."""
+def signature(value: Any, depth: int = 0, *, is_one_of_many: bool = False, is_data: bool = False) -> Any:
+    """Return something that compares equal for as long as ``value`` is unchanged. Raises ``NotPlain``.
+
+    With ``is_data``, the tensors of a large container are not read, which misses changes through ``.data``.
+    """
     if type(value) in SCALARS or isinstance(value, (enum.Enum, PurePath, torch.dtype)):
         return type(value), math.nan if type(value) is float and math.isnan(value) else value
     if isinstance(value, GENERATORS):
@@ -53,14 +56,17 @@ def signature(value: Any, depth: int = 0, *, is_one_of_many: bool = False) -> An
             raise NotPlain
         if value.is_inference() or (value.numel() <= SAMPLED_ITEMS and not is_one_of_many):
             return object()  # saving it costs less than comparing it
-        return id(value), internals.version_of(value), fingerprint([local(value)])
+        content = None if is_data and is_one_of_many else fingerprint([local(value)])
+        return id(value), internals.version_of(value), content
     if _is_numeric_array(value):
         flat = np.asarray(value).flat
         return value.shape, zlib.crc32(flat[:: len(flat) // SAMPLED_ITEMS + 1].tobytes())
     if not isinstance(value, CONTAINERS) or depth > DEPTH_MAX:
         raise NotPlain
     is_one_of_many |= len(value) > SAMPLED_ITEMS
-    return len(value), [signature(each, depth + 1, is_one_of_many=is_one_of_many) for each in _sample(value)]
+    return len(value), [
+        signature(each, depth + 1, is_one_of_many=is_one_of_many, is_data=is_data) for each in _sample(value)
+    ]
 
 
 def _sample(container: Any) -> Iterable[Any]:

@@ -8,6 +8,7 @@ replica.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
@@ -68,6 +69,8 @@ BAD_OVERRIDE_ERROR = (
     "averaged. Override it in a Trainer subclass and list ProcGuardTrainer first: class Mine(Trainer), "
     "class Both(ProcGuardTrainer, Mine)"
 )
+
+_log = logging.getLogger(__name__)
 
 
 class ProcGuardTrainer(BaseTrainer):
@@ -508,7 +511,13 @@ class ProcGuardTrainer(BaseTrainer):
             super().save_model(output_dir, _internal_call)
             return
         if self._was_stopped and not self._is_checkpoint_writer:
-            return  # the job may have continued, and these weights must not replace later ones
+            if self.args.process_index == 0:
+                _log.warning(
+                    "This replica was stopped and does not write %s, because the job may have continued "
+                    "without it. Use the model that the other replicas save, or the last checkpoint",
+                    output_dir or self.args.output_dir,
+                )
+            return
         with replacing_files(Path(output_dir or self.args.output_dir)) as directory:
             super().save_model(str(directory), True)
         if self.args.push_to_hub and self._is_checkpoint_writer:

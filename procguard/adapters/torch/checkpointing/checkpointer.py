@@ -47,6 +47,7 @@ from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
+from procguard.snapshots.schedule import OVERHEAD
 
 ENGINE_KEY = "procguard_engine"
 """The entry of ``state`` that holds a DeepSpeed engine or an FSDP1 model."""
@@ -84,6 +85,8 @@ class Checkpointer:
         UsageError: an argument is invalid, or the directory belongs to another model or a running job.
         CheckpointError: all checkpoints in the directory are damaged.
     """
+
+    _overhead = OVERHEAD
 
     def __init__(
         self,
@@ -141,6 +144,7 @@ class Checkpointer:
             self._settings,
             exits_on_restart=self._signals.handles(signal.SIGTERM),
             may_diverge=True,
+            overhead=self._overhead,
         )
         with pause_progress("resume"):
             self._resume()
@@ -173,7 +177,7 @@ class Checkpointer:
         self._report_step()
         self._settings.report()
         self._ctrl_c.step_ended()
-        self._snapshots.vote(self._step, wants_stop=self._wants_stop or self._ctrl_c.is_pending)
+        self._vote(self._step)
         is_stopping = self._snapshots.step_ended(self._step)
         if not self._copies_in_background:
             self._snapshots.wait()
@@ -229,6 +233,10 @@ class Checkpointer:
         else:
             self._close(has_failed=True)
             self._ctrl_c.raise_if_pending()
+
+    def _vote(self, step: int) -> None:
+        if not self._snapshots.is_voting:
+            self._snapshots.vote(step, wants_stop=self._wants_stop or self._ctrl_c.is_pending)
 
     def _report_step(self) -> None:
         report_progress(self._step)

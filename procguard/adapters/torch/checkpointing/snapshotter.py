@@ -52,7 +52,7 @@ from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.owners import check_owner, claim
-from procguard.snapshots.schedule import Schedule, Vote
+from procguard.snapshots.schedule import OVERHEAD, Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
 from procguard.snapshots.writing import DiskStatus, Write, free_space
 from procguard.system.threads import JobThread
@@ -100,6 +100,7 @@ class Snapshotter:
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this option if the
             process catches SIGTERM, in which case the signal alone would not stop the process.
         may_diverge: whether the script averages its own gradients, so that replicated tensors can differ.
+        overhead: the fraction of training time that snapshots may take.
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
@@ -119,8 +120,9 @@ class Snapshotter:
         is_only_replica: bool = True,
         exits_on_restart: bool = False,
         may_diverge: bool = False,
+        overhead: float = OVERHEAD,
     ) -> None:
-        self._options, self._ranks, self._model = options, ranks, model
+        self._options, self._ranks, self._model, self._overhead = options, ranks, model, overhead
         self._read, self._replica, self._exits_on_restart = read, replica, exits_on_restart
         self.directory = CheckpointDirectory(options.checkpoint_dir)
         self.files, self._resources = ExitStack(), ExitStack()
@@ -341,6 +343,7 @@ class Snapshotter:
             time.monotonic() - age_s,
             spare=order[0] if self._mirroring else None,
             mirrored=self._buffers.index(mirrored) if mirrored else None,
+            overhead=self._overhead,
         )
 
     # --- each step ----------------------------------------------------------------------------------
@@ -404,6 +407,10 @@ class Snapshotter:
         if self._mirroring is not None:
             vote = self._mirroring.vote(vote._replace(needs_mirror=self._needs_mirror), time.monotonic())
         self._votes = self._ranks.begin_max(vote)
+
+    @property
+    def is_voting(self) -> bool:
+        return self._votes is not None
 
     def discard(self) -> None:
         """Drop this rank's part of every snapshot. This is not a collective."""
