@@ -20,9 +20,9 @@ import click
 import zmq
 
 from procguard.system.open_files import raise_limit
-from procguard.transport.zmq.endpoints import OPEN_FILES_MAX
 from procguard.transport.zmq.key_files import read_member
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.lighthouse_transport import OPEN_FILES_MAX
 from procguard.transport.zmq.sockets import CLIENT, Context, Socket, open_socket
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import (

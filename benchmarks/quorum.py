@@ -32,7 +32,7 @@ from benchmarks.report import Case, Target, median, new_report
 from benchmarks.torchft_coordination import torchft_lighthouse
 from benchmarks.torchft_server import compiled_part, stderr_silenced
 from procguard.client.membership.lighthouse_client import LighthouseClient
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.messages import Hello, Participant, Process, Rank
 
 SIZES = (2, 8, 32, 64)

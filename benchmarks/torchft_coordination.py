@@ -24,7 +24,7 @@ import psutil
 from benchmarks.fleet import HelperProcesses, Lighthouse
 from benchmarks.torchft_server import compiled_part, stderr_silenced
 from procguard.system.open_files import raise_limit
-from procguard.transport.zmq.endpoints import OPEN_FILES_MAX
+from procguard.transport.zmq.lighthouse_transport import OPEN_FILES_MAX
 
 IS_INSTALLED = importlib.util.find_spec("torchft") is not None
 JOIN_TIMEOUT_MS, QUORUM_TICK_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 100, 5_000

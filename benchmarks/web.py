@@ -31,9 +31,7 @@ import psutil
 from benchmarks.ingest import cpu_percent
 from benchmarks.report import Case, Report, Target, new_report, quantile
 from benchmarks.restart import Timestamps
-from procguard.process.exits import WorkerState
-from procguard.process.health.events import HealthStatus
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     Heartbeat,
     HeartbeatAnswer,
     LogEnd,
@@ -41,7 +39,9 @@ from procguard.process.remote_messages import (
     Registration,
     WorkerReport,
 )
-from procguard.remote_agent.guard_link import GuardLink, parse_url
+from procguard.guard.remote_agent.guard_link import GuardLink, parse_url
+from procguard.process.exits import WorkerState
+from procguard.process.health.events import HealthStatus
 
 CONFIG = """
 workers: [WORKERS]

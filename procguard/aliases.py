@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any
 
 _MANAGER = ("process.manager", "process.events", "process.exits")
-_MONITOR = ("process.health.monitor", "process.health.events")
+_MONITOR = ("guard.monitoring.monitor", "process.health.events")
 _RECOVERY = ("guard.recovery.handler", "guard.recovery.failures", "guard.recovery.chain")
 _STATE = ("guard.recovery.state",)
 
@@ -43,15 +43,18 @@ ALIASES: dict[str, tuple[str, ...]] = {
     ),
     "adapters.torch.trainer_replica": ("adapters.torch.setup.builder",),
     "adapters.torch.verifying_manager": ("adapters.torch.manager.training_manager",),
-    # Release f66c57f3, which ran each replica group's agent in a process
+    # Release f66c57f3
+    **dict.fromkeys(("agent.diagnosis", "agent.files", "agent.hosting", "agent.narration"), ()),
+    **dict.fromkeys(("agent.replicas", "agent.torch_compat", "agent.warm", "agent.watch"), ()),
     "agent.replicas.link": ("agent.link",),
-    "agent.warm.spare_agent": ("agent.warm.standby",),
-    "agent.warm.spare_program": ("agent.warm.standby",),
+    "agent.warm.spare_agent": ("agent.workers.standby",),
+    "agent.warm.spare_program": ("agent.workers.standby",),
+    "transport.zmq.endpoints": ("transport.zmq.lighthouse_transport", "transport.zmq.member_transport"),
     # ProcGuard 0.x
-    "adapters.base": ("adapters.communication.base", "transport.base"),
-    "adapters.mock_adapter": ("adapters.communication.mock",),
-    "adapters.zmq_adapter": ("adapters.communication.zmq",),
-    "config.schema": ("config.guard", "config.worker"),
+    "adapters.base": ("guard.communication.base", "transport.base"),
+    "adapters.mock_adapter": ("guard.communication.mock",),
+    "adapters.zmq_adapter": ("guard.communication.zmq",),
+    "config.schema": ("guard.config.schema", "config.worker"),
     "core.handler": _RECOVERY,
     "core.manager": _MANAGER,
     "core.monitor": _MONITOR,
@@ -64,40 +67,62 @@ ALIASES: dict[str, tuple[str, ...]] = {
 If several of these modules define the same name, the first one wins.
 """
 
-_GROUPED = {
-    ("system", "network"): "interfaces peer_ports servers webhook",
-    ("adapters.torch", "checkpointing"): "resumed_state",
-    ("adapters.torch", "data"): (
+_REGROUPED = {
+    # Release ddb7537c
+    ("system", "system.network"): "interfaces peer_ports servers webhook",
+    ("adapters.torch", "adapters.torch.checkpointing"): "resumed_state",
+    ("adapters.torch", "adapters.torch.data"): (
         "batch_order batch_schedule custom_order elastic_loader elastic_sampler generator_order "
-        "global_batch indexed_source micro_batches sampler shard_readers shards stream_plan "
-        "stream_source worker_signals epoch_passes"
+        "global_batch indexed_source micro_batches sampler shard_readers shards stream_plan stream_source "
+        "worker_signals epoch_passes"
     ),
-    ("adapters.torch", "gradients"): (
-        "backward_end bucket ddp launch_order nonfinite rank_exchange reduction "
-        "running_statistics optimizer kept_gradients"
+    ("adapters.torch", "adapters.torch.gradients"): (
+        "backward_end bucket ddp launch_order nonfinite rank_exchange reduction running_statistics "
+        "optimizer kept_gradients"
     ),
-    ("adapters.torch", "groups"): (
+    ("adapters.torch", "adapters.torch.groups"): (
         "backends completion futures group nccl payload quorum store rank_group rank_values"
     ),
-    ("adapters.torch", "manager"): "training_manager",
-    ("adapters.torch", "model"): "parallelism parameter_groups whole_tensors seeding",
-    ("adapters.torch", "setup"): "preparation healed_parts",
-    ("adapters.torch", "trainers"): "checkpoint_directory event_files change_summary",
-    ("adapters.torch", "verification"): "final_weights state_difference duplicate_data",
-    ("adapters.torch", "wrappers"): "prepared prepared_step updates discovered_state",
+    ("adapters.torch", "adapters.torch.manager"): "training_manager",
+    ("adapters.torch", "adapters.torch.model"): "parallelism parameter_groups whole_tensors seeding",
+    ("adapters.torch", "adapters.torch.setup"): "preparation healed_parts",
+    ("adapters.torch", "adapters.torch.trainers"): "checkpoint_directory event_files change_summary",
+    ("adapters.torch", "adapters.torch.verification"): "final_weights state_difference duplicate_data",
+    ("adapters.torch", "adapters.torch.wrappers"): "prepared prepared_step updates discovered_state",
+    # Release f66c57f3
+    ("adapters", "guard"): "communication",
+    ("agent", "agent.checks"): "readiness",
+    ("agent", "agent.discovery"): "endpoints embedded_lighthouse",
+    ("agent", "agent.workers"): "preparation environment results function_call",
+    ("agent", "client.rendezvous"): "standalone",
+    ("agent.command_line", "agent.workers"): "devices",
+    ("agent.diagnosis", "agent.hangs"): "blockages collector evidence investigator probe root_cause wording",
+    ("agent.files", "agent.workers"): (
+        "cleanup_program error_files event_lines launch_directory logs run_record"
+    ),
+    ("agent.narration", "report.console"): "replicas wording workers",
+    ("agent.warm", "agent.workers"): "shared_imports standby",
+    ("agent.watch", "agent.hangs"): "steps liveness timers",
+    ("agent.watch", "system.network"): "health_port",
+    ("cli", "guard.cli"): "check_config find_guard follow_logs guard_table guard_verbs guard_watch",
+    ("config", "guard.config"): "loader worker_requirements",
+    ("process", "guard.recovery"): "tasks_file",
+    ("process.health", "guard.monitoring"): (
+        "active_checks failure_delivery monitor monitor_settings monitored_workers process_exits reports "
+        "rules url_checks watched_worker"
+    ),
 }
-"""The modules that moved from a package into one of its subpackages."""
+"""The modules that kept their names, by their old and their current package."""
 
 MOVED = {
     # Release 25e89d7
     "guard.health": "process.health",
     "guard.process": "process",
     "guard.recovery.restart_policy": "process.restart_policy",
-    "guard.remote.messages": "process.remote_messages",
     "guard.stop_signals": "process.stop_signals",
     # Release ddb7537c
     "client.checkpoint": "client.healing",
-    "launcher": "remote_agent",
+    "launcher": "guard.remote_agent",
     "adapters.torch.checkpointing.options": "snapshots.options",
     "adapters.torch.checkpointing.writing": "snapshots.writing",
     "adapters.torch.lone_membership": "client.membership.lone_membership",
@@ -108,9 +133,53 @@ MOVED = {
     # Release f66c57f3
     "admin.lease": "lighthouse.lease",
     "admin.report": "report",
+    "remote_agent": "guard.remote_agent",
+    "adapters.torch.checkpointing.spill": "adapters.torch.checkpointing.consolidation",
+    "agent.agent": "agent.launch",
+    "agent.checks.job_link": "agent.checks.node",
+    "agent.commands": "process.command_runner",
+    "agent.core": "agent.group.machine",
+    "agent.diagnosis.motion": "agent.hangs.probe",
+    "agent.failures": "agent.workers.results",
+    "agent.files.console": "agent.workers.output",
+    "agent.files.tee": "agent.workers.output",
+    "agent.hook": "hook",
+    "agent.hosting.core": "agent.discovery.hosting",
+    "agent.hosting.identity": "agent.plan",
+    "agent.hosting.thread": "agent.discovery.hosting_thread",
+    "agent.narration.account": "report.console.launch",
+    "agent.narration.facts": "report.console.events",
+    "agent.narration.supervised": "report.console.groups",
+    "agent.narration.witness": "agent.group.events",
+    "agent.nodes": "agent.discovery.rendezvous",
+    "agent.replicas.budget": "agent.group.restarts",
+    "agent.replicas.core": "agent.node.machine",
+    "agent.replicas.group": "agent.node.group_thread",
+    "agent.replicas.job": "agent.command_line.job_plan",
+    "agent.replicas.layout": "agent.plan",
+    "agent.replicas.reporter": "agent.node.loop",
+    "agent.replicas.seat": "agent.node.launcher",
+    "agent.replicas.supervisor": "agent.node.loop",
+    "agent.round_calls": "agent.group.rendezvous_calls",
+    "agent.store_host": "agent.workers.hook",
+    "agent.torch_compat.errors": "agent.torch_errors",
+    "agent.torch_compat.plugins": "agent.workers.torch_plugins",
+    "agent.torch_compat.rendezvous": "agent.discovery.torch_rendezvous",
+    "agent.warm.packages": "agent.workers.safe_packages",
+    "agent.warm.plan": "agent.workers.preload_plan",
+    "agent.watch.standstill": "agent.hangs.limit",
+    "agent.watch.step_watch": "agent.hangs.detector",
+    "agent.watch.stuck_workers": "agent.hangs.timers",
+    "agent.worker_hook": "agent.workers.hook",
+    "agent.worker_monitor": "agent.group.monitor",
+    "agent.worker_runner": "agent.group.runner",
+    "config.guard": "guard.config.schema",
+    "lighthouse.roster": "lighthouse.node_list",
+    "process.remote_messages": "guard.remote.messages",
+    "wire.roster_messages": "wire.node_list_messages",
     **{
-        f"{parent}.{module}": f"{parent}.{package}.{module}"
-        for (parent, package), modules in _GROUPED.items()
+        f"{old}.{module}": f"{new}.{module}"
+        for (old, new), modules in _REGROUPED.items()
         for module in modules.split()
     },
 }
@@ -140,7 +209,7 @@ RENAMED = {
         "share_of": "contribution_of",
         "lacks_step": "backward_must_start_step",
     },
-    "agent.agent": {"LocalElasticAgent.told_to_all": "failure_message"},
+    "agent.launch": {"LocalElasticAgent.told_to_all": "failure_message"},
     "client.step.replica": {"Replica.hears_of_peers": "receives_peer_failures"},
     "guard.recovery.state": {"StateManager.update_if_kept": "update_if_saved"},
     "adapters.torchft.manager_client": {"ManagerClient.take_seat": "register_rank"},

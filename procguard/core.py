@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
 from procguard.process.health.events import HealthStatus
-from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 
 __all__ = ["FailureHandler", "HealthStatus", "ProcessManager", "ProcessMonitor", "StateManager"]

@@ -24,7 +24,7 @@ def lighthouse() -> None:
 
 def worker() -> None:
     quiet_start()
-    from procguard.remote_agent.cli import main
+    from procguard.guard.remote_agent.cli import main
 
     main()
 

@@ -32,12 +32,12 @@ class Subcommand(NamedTuple):
     summary: str
 
 
-_GUARD = "procguard.cli.guard_verbs"
+_GUARD = "procguard.guard.cli.guard_verbs"
 _FAILURES = "procguard.cli.failures"
 _STATUS_AND_KILL = "procguard.cli.status_and_kill"
 SUBCOMMANDS = {
     "check-config": Subcommand(
-        "procguard.cli.check_config",
+        "procguard.guard.cli.check_config",
         "check_config",
         "Validate a guard configuration file and list all errors.",
     ),

@@ -97,7 +97,7 @@ class Lighthouse:
 
     @property
     def is_serving(self) -> bool:
-        return self.core is not None and not self.core.roster.is_retired
+        return self.core is not None and not self.core.node_list.is_retired
 
     def embed(self, owner: str, launch: str, after_epoch: int) -> None:
         """Apply the arguments of ``EmbeddedLighthouse``, before the first start."""

@@ -95,7 +95,7 @@ def _outlasts_takeover(kind: plan.HostKind, standing_lease_s: float) -> list[Vio
         script=plan.Script(steps=60),
         faults=(plan.Fault(kind, step=4, length_s=30.0),),
         settings=plan.JobPlan.settings._replace(standing_lease_s=standing_lease_s),
-        start=plan.Start.HOME,
+        start=plan.Start.ADDRESS,
     )
     return run_job(job).violations
 
@@ -734,7 +734,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lighthouse has no fence against its successor",
-        "lighthouse.roster:Roster.retire_if_replaceable",
+        "lighthouse.node_list:NodeList.retire_if_replaceable",
         "self.is_retired, self.lease_until = True, -inf",
         "return False",
         partial(_holder_is_cut_off, 0.0),
@@ -748,7 +748,7 @@ MUTANTS = (
     ),
     Mutant(
         "the fence retires a lighthouse because of storage alone",
-        "lighthouse.roster:Roster.retire_if_replaceable",
+        "lighthouse.node_list:NodeList.retire_if_replaceable",
         "now - each.heard_at >= SILENT_S and ",
         "",
         _storage_hangs,

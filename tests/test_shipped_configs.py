@@ -22,8 +22,8 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
 from procguard.adapters import ZMQCommunicationAdapter
-from procguard.config.loader import ConfigLoader, GuardConfig
 from procguard.config.problems import KeyPath, model_at, path_text
+from procguard.guard.config.loader import ConfigLoader, GuardConfig
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until
 

@@ -42,7 +42,7 @@ def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
     monkeypatch.setattr("procguard.client.step.machine.STOP_DEADLINE_S", 0.25)
-    monkeypatch.setattr("procguard.wire.messages.STOP_DEADLINE_S", 0.25)
+    monkeypatch.setattr("procguard.wire.messages.quorum.STOP_DEADLINE_S", 0.25)
     with Lighthouse("--port=0", f"--keys={keys.directory}") as lighthouse, ThreadPoolExecutor(4) as pool:
         lighthouse.listening()
         options = {"lighthouse_addr": lighthouse.address, "timeout": timedelta(seconds=2 * DEADLINE_S)}

@@ -16,7 +16,7 @@ from nemesis.directory import Directory
 from nemesis.network import SWITCH_ADDRESS
 from nemesis.node_loss.job import NodeJob
 from nemesis.oracle import TOLERANCE
-from procguard.lighthouse.roster import RENEWALS_REMEMBERED
+from procguard.lighthouse.node_list import RENEWALS_REMEMBERED
 
 PREFIX = "run"
 URL = f"s3://{BUCKET}/{PREFIX}"

@@ -9,15 +9,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from procguard.adapters.communication.base import (
+    from procguard.guard.communication.base import (
         CheckpointAdapter,
         CommandAnswer,
         CommunicationAdapter,
         WorkerFailure,
     )
-    from procguard.adapters.communication.lighthouse import LighthouseAdapter
-    from procguard.adapters.communication.mock import MockCommunicationAdapter
-    from procguard.adapters.communication.zmq import ZMQCommunicationAdapter
+    from procguard.guard.communication.lighthouse import LighthouseAdapter
+    from procguard.guard.communication.mock import MockCommunicationAdapter
+    from procguard.guard.communication.zmq import ZMQCommunicationAdapter
 
 __all__ = [
     "CheckpointAdapter",
@@ -38,5 +38,5 @@ _MODULES = {
 
 def __getattr__(name: str) -> Any:
     if name in __all__:
-        return getattr(import_module(f"procguard.adapters.communication.{_MODULES.get(name, 'base')}"), name)
+        return getattr(import_module(f"procguard.guard.communication.{_MODULES.get(name, 'base')}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -26,10 +26,10 @@ from procguard.env import (
 )
 from procguard.errors import ConfigError, LighthouseError, LighthouseUnreachable, ProtocolError, UsageError
 from procguard.transport.base import MemberTransport
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import Cause, Divergence, Incarnation, QuorumId
 from procguard.wire.protocol import Message

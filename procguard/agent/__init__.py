@@ -1,8 +1,9 @@
 """A replacement for torchrun's elastic agent, which starts, monitors and restarts a node's workers.
 
-Names and semantics follow torchrun, but torch is not required. ``command_line`` implements ``procguard-run``.
-``core`` is the state machine, and ``agent`` drives it with ``worker_runner`` (starting and stopping workers),
-``worker_monitor`` (hang detection) and ``round_calls`` (rendezvous).
+Names and semantics follow torchrun, but torch is not required.
+
+``command_line`` turns the options of ``procguard-run`` into a ``plan``. ``launch`` runs one ``group`` of
+workers, and ``node`` runs several for ``--replicas``. docs/architecture.md follows a launch through them.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from procguard.agent.agent import LocalElasticAgent
-    from procguard.agent.files.error_files import record
-    from procguard.agent.files.logs import DefaultLogsSpecs, Std
-    from procguard.agent.launch import LaunchConfig, elastic_launch
+    from procguard.agent.launch import LocalElasticAgent, elastic_launch
+    from procguard.agent.plan import LaunchConfig
     from procguard.agent.spec import ProcessFailure, RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
+    from procguard.agent.workers.error_files import record
+    from procguard.agent.workers.logs import DefaultLogsSpecs, Std
     from procguard.errors import ChildFailedError
 
 TORCHELASTIC_ENABLE_FILE_TIMER = "TORCHELASTIC_ENABLE_FILE_TIMER"
@@ -43,12 +44,12 @@ __all__ = [
 
 _MODULES = {
     "ChildFailedError": "launch",
-    "DefaultLogsSpecs": "files.logs",
-    "LaunchConfig": "launch",
-    "LocalElasticAgent": "agent",
+    "DefaultLogsSpecs": "workers.logs",
+    "LaunchConfig": "plan",
+    "LocalElasticAgent": "launch",
     "elastic_launch": "launch",
-    "Std": "files.logs",
-    "record": "files.error_files",
+    "Std": "workers.logs",
+    "record": "workers.error_files",
 }
 
 

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.agent.replicas.budget import RestartBudget
 from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.errors import SignalException
 from procguard.process.manager import ProcessManager
+from procguard.report.console.launch import LaunchConsole
 from procguard.system.signals import signal_name
 from procguard.wire.messages import LeaveReason
 
@@ -42,7 +42,7 @@ class GroupLink:
         variables: What the group's processes get in addition to ``os.environ``, which all groups share.
         streams: Where the group's stdout and stderr go.
         processes: Runs the workers of all groups. Separate managers would reap each other's workers.
-        budget: Limits consecutive restarts without progress, in place of ``--max-restarts``.
+        console: Receives what happens to the group.
         job_nodes: The size of a job with replicas.
         first_gpu: The launcher's index of the group's first GPU.
         has_job_ended: Set by the launcher. While it is True, the agent does not restart its workers.
@@ -53,7 +53,7 @@ class GroupLink:
     variables: dict[str, str] = field(default_factory=dict)
     streams: Mapping[int, int] = field(default_factory=lambda: {STDOUT_FD: STDOUT_FD, STDERR_FD: STDERR_FD})
     processes: ProcessManager | None = None
-    budget: RestartBudget | None = None
+    console: LaunchConsole = field(default_factory=LaunchConsole)
     departure_file: Path | None = None
     job_nodes: int = 0
     first_gpu: int = 0
@@ -73,31 +73,6 @@ class GroupLink:
     def worker_prefix(self) -> str:
         """The beginning of the workers' names in the ``ProcessManager``."""
         return f"replica-{self.replica}-local-rank-" if self.replica else "local-rank-"
-
-    @property
-    def restarts_need_snapshot(self) -> bool:
-        """Whether restarts were not requested, and are only the default of ``--checkpoint-dir``."""
-        return self.budget is not None and not self.replica
-
-    def has_restart_left(self, *, has_stepped: bool) -> bool:
-        return self.budget is None or self.budget.has_room(after_progress=has_stepped)
-
-    def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
-        """Return why the workers must not be restarted, or an empty string if they may be.
-
-        Args:
-            has_stepped: The last attempt committed a training step. This resets the restart count.
-            has_failed: The last attempt failed. Only failures count toward the restart limit.
-        """
-        if self.has_job_ended:
-            return "not restarting, because the job has ended"
-        if self.budget is None:
-            return ""
-        if has_stepped:
-            self.budget.record_progress()
-        if has_failed and not self.budget.try_consume():
-            return f"{self.budget.limit} consecutive restarts committed no step (see --max-restarts)"
-        return ""
 
     def report(self, attempt: int, step: int | None, *, has_final_result: bool = False) -> None:
         self.progress = Progress(attempt, None if step is None else max(0, step), has_final_result)

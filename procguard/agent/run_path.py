@@ -9,7 +9,7 @@ from __future__ import annotations
 import runpy
 import sys
 
-from procguard.agent.files.error_files import record
+from procguard.agent.workers.error_files import record
 
 
 @record

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal
 
 from procguard.errors import UsageError
 
@@ -85,25 +85,6 @@ class WorkerSpec:
             name = words[0] if words and "python" in self.entrypoint else self.entrypoint
             return name.rpartition("/")[2]
         return str(getattr(self.entrypoint, "__qualname__", self.entrypoint))
-
-
-class AgentOptions(NamedTuple):
-    """The ``LocalElasticAgent`` arguments that are passed on to its helper classes."""
-
-    barrier_timeout_s: float
-    shutdown_timeout_s: float
-    restart_timeout_s: float
-    """The time between SIGTERM and SIGKILL when workers are restarted."""
-    stuck_timeout_s: float | None
-    """How long a worker may stay in uninterruptible sleep (D state)."""
-    log_line_prefix_template: str | None
-    on_agent_death: OnAgentDeath
-    signal_names: str
-    diagnosis_enabled: bool
-    """Whether Python workers report their collectives, stacks and exceptions for root cause analysis."""
-    preload: tuple[str, ...] | None
-    """Extra packages to import ahead of time, so that workers restart faster. None disables warm restarts."""
-    auto_prepare: bool = False
 
 
 @dataclass

@@ -14,13 +14,18 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
-from procguard.cli.find_guard import configured_state_file, find_guard, sole_running_guard, specified_guard
 from procguard.cli.status_and_kill import NO_GUARD, lighthouse_env_is_set
 from procguard.env import parse_name, parse_path
 from procguard.errors import GuardUnreachable, LighthouseUnreachable, ProcGuardError, UsageError
+from procguard.guard.cli.find_guard import (
+    configured_state_file,
+    find_guard,
+    sole_running_guard,
+    specified_guard,
+)
 from procguard.guard.control.client import ControlClient
+from procguard.guard.monitoring.reports import DIRECTORY_NAME, FailureReports
 from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
-from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.wire.snapshot_messages import JobView
 
 REPORTS_MAX = 100

@@ -16,8 +16,6 @@ import click
 from procguard.admin.query import as_json
 from procguard.cli import health, incidents, worker_failures
 from procguard.cli.failure_sources import REPORTS_MAX, FailureData, FailureSource, find_sources, query_sources
-from procguard.cli.find_guard import guard_flags, not_empty
-from procguard.cli.guard_verbs import width_of_terminal
 from procguard.cli.report import report_page
 from procguard.cli.status_and_kill import (
     DIRECTORY_KEY,
@@ -28,6 +26,8 @@ from procguard.cli.status_and_kill import (
 )
 from procguard.cli.stored_report import stored_report
 from procguard.errors import LighthouseUnreachable, UsageError
+from procguard.guard.cli.find_guard import guard_flags, not_empty
+from procguard.guard.cli.guard_verbs import width_of_terminal
 from procguard.system.text import printable
 
 REPORTS_SHOWN_MAX = 5

@@ -24,10 +24,10 @@ from procguard.admin.commands import (
     send_command,
 )
 from procguard.admin.query import ask, find, parsed, timeout_of
-from procguard.cli.find_guard import not_empty
 from procguard.cli.status_and_kill import keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
+from procguard.guard.cli.find_guard import not_empty
 from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 

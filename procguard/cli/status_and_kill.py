@@ -21,7 +21,9 @@ from typing import Any
 
 import click
 
-from procguard.cli.find_guard import (
+from procguard.env import LIGHTHOUSE_PORT, Variable
+from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
+from procguard.guard.cli.find_guard import (
     START_HINT,
     find_guard,
     guard_flags,
@@ -29,8 +31,6 @@ from procguard.cli.find_guard import (
     sole_running_guard,
     specified_guard,
 )
-from procguard.env import LIGHTHOUSE_PORT, Variable
-from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
 
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 DIRECTORY_KEY = "procguard.checkpoint_dir"
@@ -156,7 +156,7 @@ def status(
         {"--guard": guard, "--config": config, "--socket": socket}, of_lighthouse, config, socket
     )
     if found:
-        from procguard.cli.guard_verbs import show_status
+        from procguard.guard.cli.guard_verbs import show_status
 
         show_status(found, timeout, watch=watch, json_wanted=json_wanted)
         return
@@ -222,7 +222,7 @@ def kill(
         socket,
     )
     if found:
-        from procguard.cli.guard_verbs import kill_workers
+        from procguard.guard.cli.guard_verbs import kill_workers
 
         kill_workers(found, names, signal_name or "KILL", timeout, json_wanted=json_wanted)
         return

@@ -19,7 +19,7 @@ from procguard.demo.agreement import FinalSnapshot
 from procguard.demo.report import Result, headings, rows, summary_line, timeline
 from procguard.demo.timeline import Milestone, RunHistory
 from procguard.env import parse_address
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, SnapshotRequest
 
 PLAIN_WIDTH = 120

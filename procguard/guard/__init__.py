@@ -1,8 +1,9 @@
 """The guard: a process supervisor that runs and monitors the workers listed in a configuration file.
 
-The ``guard`` module is the entry point. The ``recovery`` package restarts failed workers, ``remote`` tracks
-workers on other machines, and ``control`` serves CLI commands such as ``procguard status``. Local process
-handling is in ``procguard.process``.
+The ``guard`` module is the entry point. ``communication`` receives heartbeats, ``monitoring`` detects
+failures, and ``recovery`` restarts failed workers. ``remote`` tracks workers on other machines, where
+``remote_agent`` runs them. ``control`` serves the commands in ``cli``. Local process handling is in
+``procguard.process``. Training with ``procguard-run`` uses nothing in this package.
 """
 
 from __future__ import annotations

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from procguard.config.worker import WorkerConfig
+from procguard.guard.monitoring.monitor import ProcessMonitor
+from procguard.guard.monitoring.watched_worker import WorkerUsage
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.process.events import WorkerEvent, WorkerStatus
 from procguard.process.exits import Stop
 from procguard.process.health.events import HealthStatus
-from procguard.process.health.monitor import ProcessMonitor
-from procguard.process.health.watched_worker import WorkerUsage
 from procguard.process.log_offsets import LogPart
 from procguard.process.manager import ProcessManager
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 
-from procguard.adapters.communication.registry import adapter_class
-from procguard.config.guard import GuardConfig
-from procguard.config.loader import ConfigLoader
 from procguard.config.problems import Problem
 from procguard.config.tls import tls_context
 from procguard.errors import ConfigError
+from procguard.guard.communication.registry import adapter_class
+from procguard.guard.config.loader import ConfigLoader
+from procguard.guard.config.schema import GuardConfig
 
 WEB_MODULES = ("fastapi", "uvicorn", "prometheus_client")
 

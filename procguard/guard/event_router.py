@@ -14,17 +14,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 
-from procguard.adapters.communication.base import CommunicationAdapter, WorkerFailure
 from procguard.errors import ProcGuardError, UsageError
 from procguard.guard.all_workers import AllWorkers
+from procguard.guard.communication.base import CommunicationAdapter, WorkerFailure
 from procguard.guard.event_log import UNKILLABLE_TEXT, EventLog
+from procguard.guard.monitoring.failure_delivery import FailureDetails
+from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.remote.session import WorkerFailed
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerUnkillable
 from procguard.process.exits import ExitKind
-from procguard.process.health.failure_delivery import FailureDetails
-from procguard.process.health.monitor import ProcessMonitor
 
 _log = logging.getLogger(__name__)
 

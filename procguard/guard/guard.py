@@ -23,20 +23,21 @@ import threading
 import time
 from pathlib import Path
 
-from procguard.adapters.communication.base import CheckpointAdapter, CommunicationAdapter
-from procguard.adapters.communication.registry import make_adapter
-from procguard.config.guard import GuardConfig
-from procguard.config.loader import ConfigLoader
 from procguard.config.problems import Problem, format_problems
 from procguard.env import guard_folders
 from procguard.errors import ConfigError, GuardError, ProcGuardError, StateError, UsageError
 from procguard.guard.all_workers import AllWorkers
+from procguard.guard.communication.base import CheckpointAdapter, CommunicationAdapter
+from procguard.guard.communication.registry import make_adapter
+from procguard.guard.config.loader import ConfigLoader
+from procguard.guard.config.schema import GuardConfig
 from procguard.guard.config_file import absolute_path, checked
 from procguard.guard.control.commands import GuardCommands
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.snapshot import GuardState, GuardStatus
 from procguard.guard.event_log import EventLog
 from procguard.guard.event_router import EventRouter
+from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler, OutcomeKind, RecoveryOutcome
 from procguard.guard.recovery.plan import max_stop_duration
@@ -47,7 +48,6 @@ from procguard.guard.remote.workers import RemoteWorkers
 from procguard.guard.systemd import ServiceManager
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import StopReason
-from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 from procguard.process.stop_signals import Terminal, stop_signals
 from procguard.system.files import is_disk_full

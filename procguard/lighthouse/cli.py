@@ -42,8 +42,8 @@ from procguard.system.logs import log_output
 from procguard.system.network.webhook import Webhook
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.signals import HELPER_STOP_SIGNAL, JOB_WIDE_SIGNALS
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.transport.zmq.key_files import read_server
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from procguard.wire.codec import WIRE
 from procguard.wire.messages import Settings
 

@@ -37,11 +37,11 @@ from procguard.lighthouse.join_requests import JoinRequests
 from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.node_checks import NodeCheckResults
+from procguard.lighthouse.node_list import NodeList
 from procguard.lighthouse.outcome.launchers import Launchers
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
-from procguard.lighthouse.roster import Roster
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.wire.check_messages import CheckReport
 from procguard.wire.diagnosis_messages import Diagnosis, Vitals
@@ -62,9 +62,9 @@ from procguard.wire.messages import (
     Regroup,
     Resync,
 )
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListRequest
 from procguard.wire.outcome_messages import LaunchReport
 from procguard.wire.rendezvous_messages import NodeReport, StoreRequest
-from procguard.wire.roster_messages import LeaseUpdate, RosterRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 BEACON_INTERVAL_S = 0.5
@@ -104,7 +104,7 @@ class Core:
         )
         self._leases.should_postpone_eviction = self.rendezvous.should_postpone_eviction
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
-        self.roster = Roster(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
+        self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
         self._started_at = now
         self._handlers: dict[type, Callable[[bytes, Any, float], None]] = {
             Hello: self._joins.hello,
@@ -122,8 +122,8 @@ class Core:
             StoreRequest: self.rendezvous.store,
             SnapshotRequest: self._snapshot_request,
             FeedRequest: self._feed_request,
-            RosterRequest: self.roster.request,
-            LeaseUpdate: self.roster.update_lease,
+            NodeListRequest: self.node_list.request,
+            LeaseUpdate: self.node_list.update_lease,
             CheckReport: NodeCheckResults(self._outbox).report,
         }
         self.timers.start(Timer.BEACON, None, now, BEACON_INTERVAL_S)
@@ -136,9 +136,9 @@ class Core:
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
         """Process one event and return its effects. ``now`` is in monotonic seconds and must not decrease."""
-        if now >= self.roster.lease_until and self._is_fenced(now):
-            if type(event) is MessageReceived and type(event.message) is RosterRequest:
-                self.roster.request(event.peer, event.message, now)
+        if now >= self.node_list.lease_until and self._is_fenced(now):
+            if type(event) is MessageReceived and type(event.message) is NodeListRequest:
+                self.node_list.request(event.peer, event.message, now)
             return self._outbox.take()
         if self._outbox.deferred and not (type(event) is BatchEnded and self.members.changed_jobs):
             self._outbox.run_deferred()
@@ -170,7 +170,7 @@ class Core:
 
         The caller must send ``TurnEnded`` by then.
         """
-        return inf if self.roster.is_retired else self.timers.next()
+        return inf if self.node_list.is_retired else self.timers.next()
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:
         """Return the state of one job, or of all jobs if ``job_id`` is empty."""
@@ -191,13 +191,13 @@ class Core:
 
     def _is_fenced(self, now: float) -> bool:
         """Return whether another lighthouse may have replaced this one. If so, stop its quorums."""
-        if not self.roster.is_retired and self.roster.retire_if_replaceable(now):
+        if not self.node_list.is_retired and self.node_list.retire_if_replaceable(now):
             for job in self.members.jobs.values():
                 if job.standing is not None:
                     job.notices.regroup(Regroup(job.standing.quorum_id, job.standing.formation, 0, True))
                 if batch := job.notices.flush(self._ids.epoch, now):
                     self._outbox.effects.append(Publish(job.job_id, batch))
-        return self.roster.is_retired
+        return self.node_list.is_retired
 
     # --- messages
 
@@ -256,7 +256,7 @@ class Core:
 
     def _loop_stalled(self, gap_s: float, now: float) -> None:
         self.timers.prolong_all(now, gap_s)
-        self.roster.stalled(gap_s, now)
+        self.node_list.stalled(gap_s, now)
         for job in self.members.jobs.values():
             for member in job.members.values():
                 member.watchdog.skip(gap_s, now)

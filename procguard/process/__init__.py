@@ -7,7 +7,7 @@ Used by the guard (ProcGuard's supervisor), ``procguard-run``, ``procguard-worke
 - ``worker``: performs those actions.
 - ``spawn``: starts and signals a worker's main process.
 - ``orphans``: finds descendants that outlive the main process.
-- ``health``: detects failures of running workers.
+- ``health``: observes running workers.
 - ``restart_policy``: decides when to restart a worker.
 """
 

@@ -42,7 +42,11 @@ DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 """Python buffers output to a file or pipe. A worker that prints little would look idle, and a kill would
 discard its lines."""
 OUT_OF_RESOURCES = "cannot create another process"
-"""The error message prefix for a spawn that failed for lack of memory, PIDs or file descriptors."""
+_EXHAUSTION = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+
+
+class OutOfResources(UsageError):
+    """A process could not be started for lack of memory, PIDs or file descriptors."""
 
 
 class MainProcess:
@@ -194,9 +198,8 @@ def spawn(
                 start_new_session=True,
             )
     except (OSError, ValueError) as error:
-        raise UsageError(
-            f"{worker_id}: {_spawn_error_message(command, working_dir, environment, error)}"
-        ) from None
+        kind = OutOfResources if getattr(error, "errno", None) in _EXHAUSTION else UsageError
+        raise kind(f"{worker_id}: {_spawn_error_message(command, working_dir, environment, error)}") from None
     restore_limit(popen.pid)
     try:
         stat = proc.find_stat(popen.pid)

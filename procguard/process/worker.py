@@ -41,7 +41,7 @@ from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, is_
 from procguard.process.pid_file import PidFile
 from procguard.process.reaper import Reaper
 from procguard.process.records import Record, RecordBook, config_hash
-from procguard.process.spawn import Forker, MainProcess, environment_of, spawn
+from procguard.process.spawn import Forker, MainProcess, OutOfResources, environment_of, spawn
 from procguard.process.termination_message import termination_message
 from procguard.system import proc
 from procguard.system.event_loop import EventLoop
@@ -112,6 +112,7 @@ class Worker:
         self._context = context
         self._command_ids = count(1)  # command ID 0 is reserved for delayed starts
         self._futures: dict[int, Future[bool]] = {}
+        self._spawn_error_class = UsageError
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
         """The criteria for finding the worker's processes. None when the worker has no processes."""
@@ -349,7 +350,7 @@ class Worker:
         self._update_status()
         future = self._futures.pop(done.command)
         if done.error:
-            future.set_exception(UsageError(done.error))
+            future.set_exception(self._spawn_error_class(done.error))
         else:
             future.set_result(done.ok)
 
@@ -365,6 +366,7 @@ class Worker:
         try:
             process, record = self._spawn_and_write_record()
         except UsageError as error:
+            self._spawn_error_class = OutOfResources if isinstance(error, OutOfResources) else UsageError
             self._handle_event(lifecycle.SpawnFailed(str(error)))
             return
         except Exception as error:  # noqa: BLE001 - log the bug and fail the start

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import Any, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from procguard.exit_codes import STOPPED
 from procguard.report.record import (
     DIVERGENCES_MAX,
     FEEDS_MAX,
@@ -32,8 +32,7 @@ from procguard.report.record import (
     Rollback,
     Span,
 )
-from procguard.wire.feed_messages import ORIGIN_KINDS, EventKind, FeedEvent
-from procguard.wire.messages import Cause, CauseKind
+from procguard.wire.feed_messages import ORIGIN_KINDS, EventCause, EventKind, FeedEvent
 
 TIMED_STEPS_MAX = 20
 """The usual step time is a moving average over about this many steps."""
@@ -41,8 +40,6 @@ NOTE_ERROR_S = 0.5
 """How inexact the time of a launcher's note can be."""
 LOST_UNSEEN = "lost together with the lighthouse"
 NODE_LOST = "node lost"
-_TERMINATED = f"{Cause(CauseKind.PROCESS_EXIT, STOPPED)} (rank "
-_NOT_BACK = str(Cause(CauseKind.LOST_IN_RESTART))
 _KINDS: dict[EventKind, Kind] = {
     EventKind.FAILURE: "failure",
     EventKind.DEPARTURE: "departure",
@@ -108,7 +105,7 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
 
 def awaits_origin(incident: Incident) -> bool:
     """Return whether the incident names a rank that its launcher may have terminated for another's sake."""
-    return incident.cause.startswith(_TERMINATED)
+    return incident.cause_kind is EventCause.RANK_TERMINATED and not incident.has_origin
 
 
 # --- time
@@ -279,7 +276,7 @@ def _regain(record: LaunchRecord, before: int, step: int) -> int:
 def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:
     """The job resumes at ``step``, so the lost writer had trained beyond its last record."""
     for nth, each in enumerate(record.incidents):
-        if each.key in pause.keys and each.cause == NODE_LOST:
+        if each.key in pause.keys and each.cause_kind is EventCause.UNSEEN and not each.replica:
             lost_at = min(at, each.at + max(0, step - each.step) * record.step_s)
             record.incidents[nth] = replace(each, step=step, at=lost_at)
 
@@ -287,8 +284,8 @@ def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float)
 def _lose(record: LaunchRecord, name: str, hosts: tuple[str, ...], at: float) -> None:
     """Record a failure that no lighthouse has reported."""
     undetected_s = max(0.0, at - (record.accounted_at or at))
-    cause = LOST_UNSEEN if name else NODE_LOST
-    _end(record, FeedEvent(EventKind.FAILURE, record.step, name, hosts, cause, seconds=undetected_s), at)
+    event = FeedEvent(EventKind.FAILURE, record.step, name, hosts, LOST_UNSEEN if name else NODE_LOST)
+    _end(record, event._replace(seconds=undetected_s, cause=EventCause.UNSEEN), at)
 
 
 def _remove(record: LaunchRecord, name: str, at: float) -> bool:
@@ -306,13 +303,13 @@ def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | N
     name, member = event.replica, record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
         if member is not None:
-            return event._replace(hosts=member.hosts, text=LOST_UNSEEN)
+            return event._replace(hosts=member.hosts, text=LOST_UNSEEN, cause=EventCause.UNSEEN)
         if len(record.feeds) > 1:
             return None
-    elif member is not None and event.text == _NOT_BACK:  # the event lists the hosts that did come back
+    elif member is not None and event.cause is EventCause.NOT_BACK:  # its hosts did come back
         if gone := tuple(host for host in member.hosts if host not in event.hosts):
-            return event._replace(hosts=gone, text=LOST_UNSEEN)
-    elif member is None and event.text.startswith(_TERMINATED):  # the rank was waiting for a lost node
+            return event._replace(hosts=gone, text=LOST_UNSEEN, cause=EventCause.UNSEEN)
+    elif member is None and event.cause is EventCause.RANK_TERMINATED:  # it was waiting for a lost node
         down = [each for each in record.incidents if _is_down(each, name)]
         if down and {*down[-1].hosts}.isdisjoint(event.hosts):
             return None
@@ -427,7 +424,8 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     # Once a node has left, its ranks' errors only show that their peers were terminated.
     if incident.root_cause or (incident.has_origin and incident.kind == "departure"):
         return
-    if incident.cause == LOST_UNSEEN and {*note.hosts} - {*incident.hosts}:  # a survivor saw only the effects
+    is_unseen = incident.cause_kind is EventCause.UNSEEN and incident.replica
+    if is_unseen and {*note.hosts} - {*incident.hosts}:  # a survivor saw only the effects
         return
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
     # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.
@@ -461,6 +459,7 @@ def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
         line=event.detail,
         remaining=len(record.members),
         replicas=max(record.replicas, event.replicas),
+        cause_kind=event.cause or UNSET,
     )
 
 

@@ -11,6 +11,7 @@ from procguard.report.record import LaunchRecord
 from procguard.system.progress import WARMUP_STEPS
 from procguard.system.text import abridge, format_duration
 from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent
+from procguard.wire.legacy import with_cause
 from procguard.wire.messages import clipped
 
 ENTRIES_MAX = 10_000
@@ -47,7 +48,7 @@ class Journal:
         known = self.cursor[1] if answer.feed == self.cursor[0] else 0
         for number, (age_s, event) in enumerate(answer.events, answer.position + 1):
             if number > known:
-                self._add(Entry(answer.feed, number, at - age_s, event))
+                self._add(Entry(answer.feed, number, at - age_s, with_cause(event)))
         if answer.commit and self.cursor == (answer.feed, answer.position + len(answer.events)):
             self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1]))
 

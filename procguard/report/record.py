@@ -5,8 +5,9 @@ from __future__ import annotations
 from heapq import merge
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
+from procguard.wire.feed_messages import EventCause
 from procguard.wire.messages import Text, UInt63
 
 VERSION = 1
@@ -61,6 +62,7 @@ class Incident(Struct, frozen=True):
     """Whether the kind, hosts and cause come from an ``Origin``."""
     has_culprits: bool = False
     """Whether the hosts come from a ``Note``, which takes precedence over an ``Origin``."""
+    cause_kind: EventCause | UnsetType = UNSET
 
 
 class Origin(Struct, frozen=True):

@@ -32,7 +32,6 @@ from procguard.system.text import printable
 from procguard.transport.base import MemberTransport
 from procguard.wire.codec import try_decode
 from procguard.wire.feed_messages import NOTES_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
-from procguard.wire.legacy import LIGHTHOUSE_PROBE
 from procguard.wire.messages import clipped
 
 _log = logging.getLogger(__name__)
@@ -44,8 +43,6 @@ WRITE_S = 3.0
 """The interval between writes while nothing but commits happens."""
 FINISH_TIMEOUT_S = 5.0
 UNSENT_NOTES_MAX = 100
-LEGACY_PROBES = 3
-"""A lighthouse that answers this many status requests, but no feed request, is from an earlier release."""
 
 
 class Summary(NamedTuple):
@@ -66,9 +63,6 @@ class Recorder:
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.
         is_writer: true on one node. If that node is lost, the lighthouse appoints another.
-
-    Attributes:
-        has_no_feed: whether the lighthouse has turned out to be from a release without a feed.
     """
 
     def __init__(self, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
@@ -77,7 +71,7 @@ class Recorder:
         self._began_at, self._origin = time.time(), time.monotonic()
         self._journal, self._lock = Journal(self._token), threading.Lock()
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
-        self.has_no_feed = self._is_appointed = self._is_answered = self._has_warned = False
+        self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
         self._page = self._name = ""
@@ -146,6 +140,11 @@ class Recorder:
         with self._lock:
             return self._journal.record.all_incidents
 
+    def lost_s(self) -> float:
+        """Return the time for which this launch has paused or repeated steps so far."""
+        with self._lock:
+            return sum(self._journal.record.lost_s.values())
+
     def finish(self, outcome: Outcome | None) -> Summary:
         """Fetch the last events and write the page. Later calls return the same result."""
         if self._summary is None:
@@ -178,28 +177,22 @@ class Recorder:
     # --- the lighthouse's thread
 
     def _follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
-        probes, has_feed = 0, False
         with closing(Observer(connect(), RECONNECT_AFTER_S)) as observer:
-            while has_feed or probes < LEGACY_PROBES:
+            while True:
                 self._wake.clear()
                 is_last, answer = self._stop_following.is_set(), None
                 observer.send(request := self._request(job_id))
-                if not has_feed:
-                    observer.transport.send(LIGHTHOUSE_PROBE)
                 deadline = time.monotonic() + ANSWER_S
                 while answer is None and (left_s := deadline - time.monotonic()) > 0:
                     observer.transport.wait(left_s)
                     for message in observer.receive(try_decode):
-                        if isinstance(message, FeedAnswer):
-                            has_feed, answer = True, message if message.uptime_s == request.uptime_s else None
-                        else:
-                            probes += 1
+                        if isinstance(message, FeedAnswer) and message.uptime_s == request.uptime_s:
+                            answer = message
                 self._receive(answer)
                 if answer is None or not answer.has_more:
                     if is_last:
                         return
                     self._wake.wait(POLL_S)
-        self.has_no_feed = True
 
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()

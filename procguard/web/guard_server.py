@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from procguard.admin.query import VARIABLE, Target, find
-from procguard.config.guard import GuardConfig
 from procguard.env import LIGHTHOUSE_PORT, Address, Variable, parse_address
+from procguard.guard.config.schema import GuardConfig
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
 from procguard.system.files import own_descriptor

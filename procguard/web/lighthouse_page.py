@@ -22,9 +22,9 @@ def main(text: str) -> int:
     from pathlib import Path
 
     from procguard.admin.query import find
-    from procguard.config.guard import WebConfig
     from procguard.env import Address
     from procguard.errors import ProcGuardError
+    from procguard.guard.config.schema import WebConfig
     from procguard.system.logs import log_output
     from procguard.web.server import WebServer
 

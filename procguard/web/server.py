@@ -20,8 +20,8 @@ from pathlib import Path
 import uvicorn
 
 from procguard.admin.query import Target
-from procguard.config.guard import WebConfig
 from procguard.config.tls import tls_context
+from procguard.guard.config.schema import WebConfig
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
 from procguard.system.network.servers import listening_socket

@@ -46,7 +46,22 @@ NOTE_KINDS = (EventKind.NOTE, EventKind.FAILED_START, *ORIGIN_KINDS)
 """The events that launchers supply."""
 
 
-@optional_fields()
+class EventCause(IntEnum):
+    """What the ``text`` of a ``FAILURE`` describes, where that affects the accounting."""
+
+    OTHER = 0
+    EXIT_CODE = 1
+    RANK_TERMINATED = 2
+    """One of several ranks exited with 143. Its launcher may have terminated it for another rank's sake."""
+    NOT_BACK = 3
+    """The replica did not reconnect with all its ranks after the lighthouse restarted."""
+    UNSEEN = 4
+    """No lighthouse saw the failure. A launcher has inferred it from the members that remain."""
+    STORAGE = 5
+    """In a ``NOTE``: the lease could not be written for ``seconds``, so no lighthouse could serve the job."""
+
+
+@optional_fields("cause")
 class FeedEvent(NamedTuple):
     kind: EventKind
     step: UInt63 = 0
@@ -61,6 +76,8 @@ class FeedEvent(NamedTuple):
     """How long the launcher had a note before it sent it."""
     culprits: tuple[Text, ...] = ()
     """The hosts that a ``NOTE`` blames, if it has evidence from all ranks."""
+    cause: EventCause | None = None
+    """Set for a lighthouse's ``FAILURE``, except from release f66c57f3."""
 
 
 @optional_fields()

@@ -1,15 +1,22 @@
-"""Detects peers that run an old, incompatible release, so that the user is told to upgrade them.
+"""Understands what earlier releases send.
 
-That release (commit b3093b4) has the same protocol version number as later ones, but silently drops messages
-that have extra fields. It can be recognized only by the number of fields in its own messages.
+Release b3093b4 is incompatible, so the user is told to upgrade it. It has the same protocol version number as
+later ones, but silently drops messages that have extra fields. It can be recognized only by the number of
+fields in its own messages.
+
+A lighthouse of release f66c57f3 describes causes only in words. This module alone interprets them.
 """
 
 from __future__ import annotations
 
+import re
+
 from msgspec import MsgspecError, Raw, msgpack
 
+from procguard.wire.feed_messages import EventCause, EventKind, FeedEvent
 from procguard.wire.messages import Heartbeat, Hello, Rejected, Rejection
 from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
+from procguard.wire.rendezvous_messages import CancelCause, CancelKind
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 LIGHTHOUSE_PROBE = msgpack.encode([PROTOCOL_VERSION, KIND_OF[SnapshotRequest], "\0version"])
@@ -22,6 +29,11 @@ _LEGACY_RECORDS = {
     KIND_OF[Snapshot]: (Snapshot._fields.index("settings"), 5),
 }
 """Maps a message type to the index of a field that holds a tuple, and that tuple's length in b3093b4."""
+_EVENT_CAUSES = {
+    "exited with code 143 (rank ": EventCause.RANK_TERMINATED,
+    "exited ": EventCause.EXIT_CODE,
+    "did not come back": EventCause.NOT_BACK,
+}
 _split = msgpack.Decoder(list[Raw]).decode
 
 
@@ -46,3 +58,18 @@ def version_mismatch(peer: str) -> str:
 def reject_legacy(role: str, hello: Hello) -> Rejected:
     """Return a rejection that release b3093b4 can decode and show. ``role`` is "replica" or "worker"."""
     return Rejected(Rejection.UNSUPPORTED, version_mismatch(f"{role} {hello.replica_id!r}"), "", 0)
+
+
+def cancel_cause_of(text: str) -> CancelCause:
+    if match := re.match(r"workers failed on (\S+): ", text):
+        return CancelCause(CancelKind.WORKER_FAILED, match[1])
+    if match := re.match(r"(\S+) was lost: (left)?", text):
+        return CancelCause(CancelKind.NODE_LEFT if match[2] else CancelKind.NODE_LOST, match[1])
+    return CancelCause()
+
+
+def with_cause(event: FeedEvent) -> FeedEvent:
+    if event.cause is not None or event.kind is not EventKind.FAILURE:
+        return event
+    causes = (cause for prefix, cause in _EVENT_CAUSES.items() if event.text.startswith(prefix))
+    return event._replace(cause=next(causes, EventCause.OTHER))

@@ -30,9 +30,9 @@ from procguard.wire.messages import (
     Resync,
     Welcome,
 )
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import LaunchReport, LaunchStatus
 from procguard.wire.rendezvous_messages import NodeReport, RoundFormed, RunStatus, StoreAnswer, StoreRequest
-from procguard.wire.roster_messages import LeaseUpdate, RosterAnswer, RosterRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 PROTOCOL_VERSION = 1
@@ -55,7 +55,7 @@ FromMember = (
     | Vitals
     | Blocked
     | LaunchReport
-    | RosterRequest
+    | NodeListRequest
     | LeaseUpdate
     | CheckReport
     | FeedRequest
@@ -80,7 +80,7 @@ FromLighthouse = (
     | Diagnose
     | Abort
     | LaunchStatus
-    | RosterAnswer
+    | NodeListAnswer
     | CheckAnswer
     | FeedAnswer
 )
@@ -104,7 +104,7 @@ KINDS: dict[int, type[Message]] = {
     15: Vitals,
     16: Blocked,
     17: LaunchReport,
-    18: RosterRequest,
+    18: NodeListRequest,
     19: LeaseUpdate,
     20: CheckReport,
     21: FeedRequest,
@@ -127,7 +127,7 @@ KINDS: dict[int, type[Message]] = {
     48: Diagnose,
     49: Abort,
     50: LaunchStatus,
-    51: RosterAnswer,
+    51: NodeListAnswer,
     52: CheckAnswer,
     53: FeedAnswer,
 }  # fmt: skip

@@ -100,6 +100,31 @@ class Finish(IntEnum):
     """The workers have succeeded, and will not restart."""
 
 
+class CancelKind(IntEnum):
+    """Why a round ended early."""
+
+    OTHER = 0
+    """No failure is known. For example, a node is waiting to join."""
+    WORKER_FAILED = 1
+    WORKER_KILLED = 2
+    """A worker died of SIGKILL."""
+    WORKERS_HUNG = 3
+    NODE_LOST = 4
+    NODE_LEFT = 5
+
+    @property
+    def is_worker_failure(self) -> bool:
+        return self in (CancelKind.WORKER_FAILED, CancelKind.WORKER_KILLED, CancelKind.WORKERS_HUNG)
+
+
+@optional_fields()
+class CancelCause(NamedTuple):
+    kind: CancelKind = CancelKind.OTHER
+    node: Text = ""
+    """The node that caused it, if any."""
+
+
+@optional_fields("failure_kind")
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
 
@@ -120,6 +145,7 @@ class NodeReport(NamedTuple):
     end_reason: Text
     claim: RoundAssignment | None
     """The node's copy of the assignment for ``round``, from which a restarted lighthouse recovers."""
+    failure_kind: CancelKind = CancelKind.WORKER_FAILED
 
 
 NOTES_PREFIX = "procguard/notes/"
@@ -177,6 +203,7 @@ class RoundWaiting(NamedTuple):
     missing: tuple[Name, ...]
 
 
+@optional_fields("cancel_cause")
 class RunStatus(NamedTuple):
     """A run's status. It is broadcast when it changes, and sent in reply to a ``NodeReport``."""
 
@@ -191,6 +218,8 @@ class RunStatus(NamedTuple):
     end: RunEnd
     end_reason: Text
     waiting: RoundWaiting
+    cancel_cause: CancelCause | None = None
+    """The cause that ``called_off`` describes. None from release f66c57f3."""
 
 
 class RoundFormed(NamedTuple):

@@ -1,7 +1,7 @@
 """A simulated elastic agent, which runs one replica group's workers on one node.
 
-It uses the real agent core, rendezvous, restart budget and launcher link. The loop that connects them is a
-copy of the one in ``LocalElasticAgent``.
+It uses the real state machine, rendezvous and launcher link. The loop that connects them is a
+copy of the one in ``GroupLoop``.
 """
 
 from __future__ import annotations
@@ -12,19 +12,18 @@ from math import inf
 from types import SimpleNamespace
 from typing import Any, cast
 
-from procguard.agent import core
-from procguard.agent.core import AgentCore, Outcome, OutcomeKind
+from procguard.agent.group import machine
+from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind
+from procguard.agent.group.rendezvous_calls import RendezvousCalls
+from procguard.agent.hangs.detector import HangDetector
 from procguard.agent.link import GroupLink
-from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
-from procguard.agent.replicas.layout import GroupPlacement
-from procguard.agent.round_calls import RoundCalls
-from procguard.agent.standalone import StandaloneRendezvous
-from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.plan import UNLIMITED_RESTARTS, GroupPlacement, JobPlan
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import LEAVE_TIMEOUT_S
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
 from procguard.client.rendezvous.rounds import Rendezvous, Round
+from procguard.client.rendezvous.standalone import StandaloneRendezvous
 from procguard.errors import LighthouseUnreachable, ProcGuardError
 from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
 from procguard.process.exits import Exit, ExitKind
@@ -42,7 +41,6 @@ from sim.tasks import OsProcess, Task
 
 KEEP_ALIVE_S = 15.0
 SHUTDOWN_TIMEOUT_S = 20.0
-STALLED_RESTARTS = 3
 WHERE = "simulation:1"
 _ALWAYS_READY: Any = SimpleNamespace(await_ready=lambda: "", stop=lambda: None)
 _NO_EVENTS: Any = SimpleNamespace(duration=lambda name: nullcontext())
@@ -98,7 +96,7 @@ class Agent:
     name: str
     run_id: str
 
-    def __init__(self, launcher: Node, placement: GroupPlacement) -> None:
+    def __init__(self, launcher: Node, job: JobPlan, placement: GroupPlacement) -> None:
         cluster = self.cluster = launcher.cluster
         self.launcher, self.group, self._placement = launcher, str(placement.replica), placement
         self.name = f"agent{self.group}.{placement.node_rank}#{cluster.world.numbers()}"
@@ -109,10 +107,9 @@ class Agent:
         self.workers: list[Rank] = []
         self.memberships: list[_NodeMembership] = []
         self.departure_file = launcher.file(f"{self.group}.departure")
-        budget = RestartBudget(MAX_RESTARTS, reset_on_progress=True)
-        self.link = GroupLink(self.group, budget=budget)
-        self._core, self._inbox = AgentCore(), Queue()
-        self._steps = StepWatch(None, STALLED_RESTARTS, cluster.clock)
+        self.link = GroupLink(self.group)
+        self._machine, self._inbox = GroupMachine(job), Queue()
+        self._steps = HangDetector(None, cluster.clock.now)
         self._round = Round(0, 0, 0, (), "", 0)
         self._outcome: Outcome | None = None
         self._failure_code = FAILED
@@ -134,7 +131,7 @@ class Agent:
     def receive_signal(self, number: int) -> None:
         def deliver() -> None:
             if self._handles_signals:
-                self._inbox.put(core.Signaled(number))
+                self._inbox.put(machine.Signaled(number))
             else:
                 self.die(-number)
 
@@ -169,9 +166,9 @@ class Agent:
 
     def _run(self) -> None:
         self._task.sleep(self.cluster.random.uniform(0.1, 0.4))
-        self._calls = RoundCalls(self._rendezvous(), _ALWAYS_READY, self._inbox.put, _NO_EVENTS)
+        self._calls = RendezvousCalls(self._rendezvous(), _ALWAYS_READY, self._inbox.put, _NO_EVENTS)
         self._handles_signals = True
-        self._step(core.Ready())
+        self._step(machine.Ready())
         while self._outcome is None:
             self._report()
             self._take(self._inbox.get())
@@ -212,51 +209,47 @@ class Agent:
         if self._outcome is None:
             self.link.report(self._round.number, self._steps.last_step)
 
-    def _take(self, event: core.Event | Rank) -> None:
+    def _take(self, event: machine.Event | Rank) -> None:
+        self._machine.observed = machine.Observed(
+            has_stepped=self._steps.last_step is not None, has_job_ended=self.link.has_job_ended
+        )
         if isinstance(event, Rank):
             self._worker_exited(event)
-        elif isinstance(event, core.Joined):
-            self._joined(event)
+        elif isinstance(event, machine.Joined):
+            ranks = {worker.number: worker.group_rank for worker in self.workers}
+            stalled = self._steps.begin_round(event.round.restart_count, ranks, list(ranks.values()))
+            self._step(machine.Joined(event.round, stalled))
         else:
             self._step(event)
-
-    def _joined(self, event: core.Joined) -> None:
-        ranks = {worker.number: worker.group_rank for worker in self.workers}
-        has_stepped = self._steps.last_step is not None
-        why = self._steps.begin_round(event.round.restart_count, ranks, list(ranks.values()))
-        if self._round.number and not why:
-            has_failed = event.round.restart_count > self._round.restart_count
-            why = self.link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
-        self._step(core.NotJoined(why, OutcomeKind.FAILED) if why else event)
 
     def _worker_exited(self, worker: Rank) -> None:
         cause = worker.exit_cause
         assert cause is not None
         code = SIGNAL_BASE + cause.signal if cause.signal else cause.exit_code
-        if code and self._core.phase is core.Phase.RUNNING:
+        if code and self._machine.phase is machine.Phase.RUNNING:
             self._failure_code = code
         kind = ExitKind.ERROR if code else ExitKind.CLEAN
-        self._step(core.WorkerExited(worker.local_rank, Exit(kind, cause.exit_code, text=str(cause))))
+        self._step(machine.WorkerExited(worker.local_rank, Exit(kind, cause.exit_code, text=str(cause))))
         self._check_stopped()
 
-    def _step(self, event: core.Event) -> None:
-        for effect in self._core.step(event):
+    def _step(self, event: machine.Event) -> None:
+        for effect in self._machine.step(event):
             match effect:
-                case core.Join():
+                case machine.Join():
                     self._calls.join()
-                case core.StartWorkers():
+                case machine.StartWorkers():
                     self._start(effect.round)
-                case core.StopWorkers():
+                case machine.StopWorkers():
                     self._stop(effect)
-                case core.ReportFailure():
-                    self._calls.report_failure(effect.text)
-                case core.Leave():
+                case machine.ReportFailure():
+                    self._calls.report_failure(effect.text, effect.kind)
+                case machine.Leave():
                     self._calls.leave()
-                case core.AwaitOthers():
+                case machine.AwaitOthers():
                     self._calls.await_others(inf)
-                case core.Log():
+                case machine.Log():
                     self.cluster.line(f"{self.name}: {effect.text}")
-                case core.End():
+                case machine.End():
                     self.cluster.line(f"{self.name}: {effect.outcome.ending.name} {effect.outcome.text}")
                     self._outcome = effect.outcome
 
@@ -268,7 +261,7 @@ class Agent:
         for worker in self.workers:
             self.cluster.invariants.rank_starts(worker)
 
-    def _stop(self, stop: core.StopWorkers) -> None:
+    def _stop(self, stop: machine.StopWorkers) -> None:
         for worker in self.workers:
             if worker.is_alive:
                 self.cluster.invariants.terminates(worker, stop.reason)
@@ -286,7 +279,7 @@ class Agent:
         if self._is_stopping and not any(worker.is_alive for worker in self.workers):
             self._is_stopping = False
             self.cluster.clock.cancel(self._kill_alarm)
-            self._inbox.put(core.WorkersStopped())
+            self._inbox.put(machine.WorkersStopped())
 
     def _raised(self, error: Exception) -> None:
         self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")

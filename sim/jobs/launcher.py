@@ -1,19 +1,21 @@
-"""One node's ``procguard-run --replicas``: the real ``Supervision`` and ``Reporter`` in a simulated loop."""
+"""One node's ``procguard-run --replicas``: the real ``NodeMachine`` and ``Reporter`` in a simulated loop."""
 
 from __future__ import annotations
 
 import signal
 from typing import Any, cast
 
-from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
+from procguard.agent.discovery.embedded_lighthouse import RESTART_DELAY_S
 from procguard.agent.link import Progress
-from procguard.agent.replicas import core
-from procguard.agent.replicas.layout import GroupPlacement, place_groups
-from procguard.agent.replicas.reporter import Reporter
-from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S
+from procguard.agent.node import machine
+from procguard.agent.node.launcher import LINGER_S
+from procguard.agent.node.loop import Reporter
+from procguard.agent.plan import GroupPlacement, JobPlan
 from procguard.client.departure import read_departure
 from procguard.exit_codes import LOST_PEERS
+from procguard.report.console.events import Log
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
+from sim.jobs.plan import Start
 from sim.jobs.rank import Rank
 from sim.jobs.stage import Node, Stage
 from sim.jobs.system import Socket
@@ -72,67 +74,69 @@ class Launcher(Node):
         self.cluster.invariants.launcher_exits(self, code)
         self.cluster.clock.after(0.0, self.die)
 
-    def _keeps_rank(self, supervision: core.Supervision) -> bool:
+    def _keeps_rank(self, node_machine: machine.NodeMachine) -> bool:
         return True
 
     def _supervise(self) -> int | None:
         """Return the exit code, or None if another node has taken this node's rank."""
         plan, clock = self.cluster.plan, self.cluster.clock
-        found = place_groups(plan.replicas, plan.nodes, self.node_rank, (), plan.workers)
-        self._placements, began_at = {str(placement.replica): placement for placement in found}, clock.now
-        socket = self._socket = Socket(self.cluster.network, self.path)
-        settings = core.Settings(
-            "train",
-            self.launch_id,
-            plan.replicas,
-            list(self._placements),
+        job = self.job = JobPlan(
             plan.nodes,
-            self.node_rank,
-            has_per_node_launch_id=plan.nodes > 1 and not plan.shares_launch_id,
-            hosts_lighthouse=self.lighthouse is not None,
-            stop_timeout_s=SHUTDOWN_TIMEOUT_S + AGENT_EXIT_GRACE_S,
+            plan.nodes,
+            plan.workers,
+            run_id="train",
+            node_rank=self.node_rank,
+            shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+            resets_restarts=True,
+            replicas=plan.replicas,
+            given_launch_id=self.launch_id if plan.shares_launch_id else "",
+            launch_id=self.launch_id,
+            is_rank_assigned=plan.start is Start.DIRECTORY,
             quorum_timeout_s=plan.quorum_timeout_s,
         )
-        supervision, reporter = core.Supervision(settings, clock.now), Reporter(socket)
-        while self._keeps_rank(supervision):
+        self._placements, began_at = {str(each.replica): each for each in job.placements}, clock.now
+        socket = self._socket = Socket(self.cluster.network, self.path)
+        node_machine, reporter = machine.NodeMachine(job, list(self._placements), clock.now), Reporter(socket)
+        node_machine.hosts_lighthouse = self.lighthouse is not None
+        while self._keeps_rank(node_machine):
             for name in self._placements:
-                supervision.observe(name, self._status(name))
+                node_machine.observe(name, self._status(name))
             received = socket.received
-            reporter.exchange(supervision)
-            if socket.received > received and supervision._status is not None:
-                self.cluster.invariants.launcher_answered(self, supervision._status.epoch)
-            for effect in supervision.step(clock.now):
-                if isinstance(effect, core.Exit):
+            reporter.exchange(node_machine)
+            if socket.received > received and node_machine._status is not None:
+                self.cluster.invariants.launcher_answered(self, node_machine._status.epoch)
+            for effect in node_machine.step(clock.now):
+                if isinstance(effect, machine.Exit):
                     return effect.code
                 self._perform(effect)
             for agent in self.agents.values():
-                agent.link.has_job_ended = supervision.forbids_restarts
-            if not supervision.has_started and clock.now - began_at > plan.quorum_timeout_s:
+                agent.link.has_job_ended = node_machine.forbids_restarts
+            if not node_machine.has_started and clock.now - began_at > plan.quorum_timeout_s:
                 return LOST_PEERS
-            self._take(supervision, self.inbox.get(POLL_INTERVAL_S))
+            self._take(node_machine, self.inbox.get(POLL_INTERVAL_S))
         return None
 
-    def _status(self, name: str) -> core.AgentStatus:
+    def _status(self, name: str) -> machine.AgentStatus:
         departure = read_departure(cast("Any", self.file(f"{name}.departure")))
         progress = self.agents[name].link.progress if name in self.agents else Progress()
-        return core.AgentStatus(*progress, departure)
+        return machine.AgentStatus(*progress, departure)
 
-    def _take(self, supervision: core.Supervision, event: tuple[str, int] | int | None) -> None:
+    def _take(self, node_machine: machine.NodeMachine, event: tuple[str, int] | int | None) -> None:
         if isinstance(event, int):
-            supervision.signaled(event)
+            node_machine.signaled(event)
             for agent in self.agents.values():
                 agent.receive_signal(event)
         elif event is not None:
             name, code = event
             self.cluster.invariants.agent_exits(self.agents[name], code)
-            supervision.observe(name, self._status(name))
-            supervision.agent_exited(name, code, f"exit code {code}")
+            node_machine.observe(name, self._status(name))
+            node_machine.agent_exited(name, code, f"exit code {code}")
 
-    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Log) -> None:
-        if isinstance(effect, core.Log):
+    def _perform(self, effect: machine.StartAgent | machine.StopAgent | Log) -> None:
+        if isinstance(effect, Log):
             self.cluster.invariants.launcher_logged(self, effect.text)
-        elif isinstance(effect, core.StartAgent):
-            self.agents[effect.group] = Agent(self, self._placements[effect.group])
+        elif isinstance(effect, machine.StartAgent):
+            self.agents[effect.group] = Agent(self, self.job, self._placements[effect.group])
         elif effect.force:
             self.cluster.clock.after(0.0, self.agents[effect.group].die)
         else:

@@ -47,7 +47,7 @@ WEIGHTS |= {Kind.STOP_JOB: 1, Kind.SIGNAL: 1, Kind.KILL_LAUNCHER: 1, Kind.KILL_N
 class Start(Enum):
     """How the nodes of a job find their lighthouse, if it can move."""
 
-    HOME = "--master-addr and --checkpoint-dir"
+    ADDRESS = "--master-addr and --checkpoint-dir"
     SCRIPT = "--master-addr, and checkpoint_dir in the script"
     DIRECTORY = "only --checkpoint-dir"
 

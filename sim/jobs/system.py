@@ -13,12 +13,12 @@ from typing import Any
 from unittest.mock import patch
 
 from procguard.admin import query
-from procguard.agent import round_calls, standalone
-from procguard.agent.replicas import reporter
+from procguard.agent.group import rendezvous_calls as round_calls
+from procguard.agent.node import loop as reporter
 from procguard.client import departure
 from procguard.client.membership import lighthouse_client
 from procguard.client.membership.session import ToLighthouse
-from procguard.client.rendezvous import lighthouse_rendezvous
+from procguard.client.rendezvous import lighthouse_rendezvous, standalone
 from procguard.client.rendezvous.session import NodeSession
 from procguard.client.rendezvous.session_thread import RECEIVE_MAX, SessionThread
 from procguard.wire import codec

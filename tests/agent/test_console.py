@@ -16,9 +16,8 @@ from pathlib import Path
 import pytest
 
 from procguard.agent.command_line import cli
-from procguard.agent.narration.account import Account
 from procguard.cli.stored_report import stored_report
-from tests.compatibility.release import SECOND_LATEST, unpack
+from tests.compatibility.release import LATEST, unpack
 from tests.harness.job import PROCGUARD_RUN
 from tests.harness.ports import master_port
 from tests.harness.process import send_to_all
@@ -172,7 +171,7 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
         other.expect(
             143,
             "Running train.py with 2 replicas on 2 nodes. Inspect the job with: <*>",
-            "Stopped at step <n> after <time>. No failures, <n> % goodput. Received SIGTERM on <host>.<*>",
+            "This node left the job at step <n> after <time>. Received SIGTERM on <host>.",
         )
     else:
         other.launcher.lose()
@@ -238,21 +237,20 @@ def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     assert job.launcher.communicate(timeout=60)[1].count("Saved in") == 2
 
 
-def test_a_lost_node_is_reported_with_the_lighthouse_of_a_release_without_a_feed(start, job, tmp_path):
+def test_a_lost_node_is_reported_with_the_lighthouse_of_the_last_release(start, job, tmp_path):
     (source := tmp_path / "release").mkdir()
     command = "-m", "procguard.lighthouse.cli", "--port=0", "--state-dir=state", "--heartbeat-timeout-ms=5000"
-    lighthouse = job.spawn(sys.executable, *command, cwd=source, PYTHONPATH=unpack(SECOND_LATEST, source))
+    lighthouse = job.spawn(sys.executable, *command, cwd=source, PYTHONPATH=unpack(LATEST, source))
     address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
     options = "--replicas=2", "--nnodes=2", "--rdzv-id=job"
     node, other = (
         start(REPLICA, *options, f"--node-rank={rank}", PROCGUARD_LIGHTHOUSE=address) for rank in range(2)
     )
     node.wait_until_ready(2)
-    until(lambda: len(list(tmp_path.glob("*/trainers-narrate"))) == 2, "the release is recognized")
     other.launcher.lose()
-    node.read_until("Peer failure")
+    node.read_until(CONTINUES)
     node.finish()
-    assert "upgrade the lighthouse" in node.launcher.finish()
+    assert "1 failure" in node.launcher.finish()
 
 
 def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start, tmp_path):
@@ -264,14 +262,14 @@ def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start
 
 @pytest.mark.core
 def test_ctrl_c_before_the_workers_start_prints_the_last_line(monkeypatch, capfd):
-    def interrupt(*_):
-        Account.current().open("Running")
+    def interrupt(plan, console):
+        console.open("Running")
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "command", interrupt)
+    monkeypatch.setattr(cli, "_launch", interrupt)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     with pytest.raises(SystemExit, match="130"):
-        cli.main(["train.py"])
+        cli.main([__file__])
     assert "Received SIGINT" in capfd.readouterr().err
 
 

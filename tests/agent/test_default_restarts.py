@@ -17,14 +17,13 @@ with Checkpointer(state={{"own": SimpleNamespace(state_dict=dict, load_state_dic
 """
 LONG_STEP = """
 from procguard.agent.command_line.cli import main
-from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.hangs.detector import HangDetector
 
-def check(self, *arguments, original=StepWatch.check):
-    with self._lock:  # as in the warning about a long step
-        print("obstacle:", self._obstacle(), flush=True)
+def check(self, *arguments, original=HangDetector.check):
+    print("obstacle:", self.restart_obstacle, flush=True)
     return original(self, *arguments)
 
-StepWatch.check = check
+HangDetector.check = check
 main()
 """
 BUILDS = f"""{STARTS}

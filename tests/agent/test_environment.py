@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.environment import assign_ranks, worker_environment
 from procguard.agent.spec import WorkerSpec
+from procguard.agent.workers.environment import assign_ranks, worker_environment
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.errors import UsageError
 

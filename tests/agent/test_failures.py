@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from procguard.agent.failures import exit_code_of, launcher_exit_code, report, root_cause
 from procguard.agent.spec import ProcessFailure
+from procguard.agent.workers.results import exit_code_of, launcher_exit_code, report, root_cause
 from procguard.process.exits import Exit, ExitKind
 
 

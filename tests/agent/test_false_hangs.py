@@ -13,9 +13,9 @@ import time
 import psutil
 import pytest
 
-from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.worker_monitor import IdleTimeExchange
+from procguard.agent.group.monitor import IdleTimeExchange
 from procguard.wire.progress_messages import Report
+from tests.agent.virtual_time import Detector
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
@@ -131,7 +131,7 @@ time.sleep(3)
 def test_an_idle_node_does_not_time_out_while_another_node_is_paused_or_making_progress(report, is_hung):
     """If the other node is only waiting or reports nothing, the idle node times out as usual."""
     now, notes = 0.0, {}
-    watches = [StepWatch(20.0, 0, lambda: now) for _ in range(2)]
+    watches = [Detector(20.0, lambda: now) for _ in range(2)]
 
     def make_exchange_for_node(name):
         def exchange_idle_times(topic, note):

@@ -80,8 +80,8 @@ def test_after_a_worker_fails_the_local_agent_reports_its_rank_and_a_failed_work
 @pytest.mark.parametrize(
     ("target", "replacement"),
     [
-        ("procguard.agent.files.logs.tempfile", SimpleNamespace(mkdtemp=raise_enomem)),
-        ("procguard.agent.preparation.Preparation.prepare_workers", raise_enomem),
+        ("procguard.agent.workers.logs.tempfile", SimpleNamespace(mkdtemp=raise_enomem)),
+        ("procguard.agent.workers.preparation.Preparation.prepare_workers", raise_enomem),
         (
             "procguard.process.spawn.subprocess",
             SimpleNamespace(Popen=raise_enomem, DEVNULL=subprocess.DEVNULL),

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.commands import CommandRunner
-from procguard.agent.readiness import RELEASE_TIMEOUT_S, GpuMemory, Readiness
+from procguard.agent.checks.readiness import RELEASE_TIMEOUT_S, GpuMemory, Readiness
+from procguard.process.command_runner import CommandRunner
 from tests.agent.conftest import Run
 
 

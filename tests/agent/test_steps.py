@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.watch.steps import Steps
+from procguard.agent.hangs.steps import Steps
 from procguard.wire.progress_messages import Report, parse
 from tests.agent.conftest import Run
+from tests.agent.virtual_time import Detector
 from tests.compatibility.release import PREVIOUS, unpack
 
 RANKS = {100: 0, 101: 1}
@@ -66,11 +66,11 @@ def test_a_restart_is_not_stalled_if_one_worker_sets_a_watchdog_timer_twice() ->
 
 
 class WatchedWorker:
-    """A ``StepWatch`` that monitors one simulated worker in virtual time."""
+    """A ``HangDetector`` that monitors one simulated worker in virtual time."""
 
     def __init__(self, timeout: float | str | None) -> None:
         self.now = 0.0
-        self.watch = StepWatch(timeout, 3, lambda: self.now)
+        self.watch = Detector(timeout, lambda: self.now)
 
     def after(self, seconds):
         """Advance the clock by ``seconds``, and return the alert that is due, if any."""
@@ -356,7 +356,7 @@ def test_a_replica_without_progress_is_reported_as_hung_unless_all_its_ranks_wai
     waiting_pids, is_hung
 ):
     now, alerts = 100.0, []
-    watch = StepWatch(8.0, 3, lambda: now)
+    watch = Detector(8.0, lambda: now)
     for pid in (1, 2):
         watch.on_report(Report(pid, 15, restart_timeout_s=0.0))
     for _ in range(30):

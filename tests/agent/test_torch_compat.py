@@ -20,8 +20,9 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, r
 from torch.distributed.launcher.api import LaunchConfig
 
 from procguard import agent
-from procguard.agent.endpoints import RendezvousOptions
-from procguard.agent.torch_compat import plugins, rendezvous
+from procguard.agent.discovery import torch_rendezvous as rendezvous
+from procguard.agent.plan import JobPlan
+from procguard.agent.workers import torch_plugins as plugins
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY
 
@@ -75,11 +76,10 @@ def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
 
 def handlers(backend):
     """Return torch rendezvous handlers for the two nodes of one job."""
-    job = RendezvousOptions(
-        "job", (2, 2), 1, 0, f"127.0.0.1:{reserve_ports()}", local_addr="127.0.0.1", backend=backend
-    )
-    settings = {"timeout": 60, "join_timeout": 60}
-    return [plugins.rendezvous_backend(job._replace(conf={"rank": rank, **settings})) for rank in (0, 1)]
+    job = {"run_id": "job", "rdzv_endpoint": f"127.0.0.1:{reserve_ports()}", "local_addr": "127.0.0.1"}
+    settings = [{"rank": rank, "timeout": 60, "join_timeout": 60} for rank in (0, 1)]
+    plans = [JobPlan(2, 2, 1, rdzv_backend=backend, rdzv_configs=each, **job) for each in settings]
+    return [*map(rendezvous.rendezvous_backend, plans)]
 
 
 @pytest.mark.parametrize("max_restarts", [0, 1])

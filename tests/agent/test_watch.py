@@ -15,11 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.watch import health_port
-from procguard.agent.watch.health_port import HealthPort
-from procguard.agent.watch.stuck_workers import StuckWorkers
-from procguard.agent.watch.timers import TIMERS_COUNT_MAX, Timer, Timers
+from procguard.agent.hangs.timers import TIMERS_COUNT_MAX, StuckWorkers, Timer, Timers
 from procguard.errors import ProtocolError, UsageError
+from procguard.system.network import health_port
+from procguard.system.network.health_port import HealthPort
 from tests.agent.conftest import Run
 
 HANG = """\

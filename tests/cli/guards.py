@@ -25,8 +25,8 @@ from typing import Any, TypeVar
 
 import yaml
 
-from procguard.cli.find_guard import find_guard
 from procguard.errors import ProcGuardError
+from procguard.guard.cli.find_guard import find_guard
 from procguard.guard.control.client import ControlClient
 from tests.guard.processes import MARK, pids_with_mark
 from tests.harness.process import REPOSITORY

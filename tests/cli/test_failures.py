@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from procguard.env import guard_folders
+from procguard.guard.monitoring.reports import FailureReports
 from procguard.main import main
-from procguard.process.health.reports import FailureReports
 from procguard.wire.messages import Cause, CauseKind, Obituary, Process
 from tests.cli.test_lighthouse_status import join_replica
 from tests.guard.fake_guard import FakeCommands, fake_guard

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.find_guard import find_guard, sole_running_guard
 from procguard.env import guard_folders
 from procguard.errors import GuardUnreachable, UsageError
+from procguard.guard.cli.find_guard import find_guard, sole_running_guard
 from procguard.guard.control.socket_file import PATH_BYTES_MAX
 from tests.guard.fake_guard import fake_guard
 

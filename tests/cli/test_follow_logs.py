@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.follow_logs import BACKUP_WAIT_POLLS_MAX, RotatingFile
+from procguard.guard.cli.follow_logs import BACKUP_WAIT_POLLS_MAX, RotatingFile
 from procguard.process.log_position import backup
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from rich.cells import cell_len
 
-from procguard.cli.guard_table import (
+from procguard.guard.cli.guard_table import (
     Style,
     as_text,
     describe_worker,

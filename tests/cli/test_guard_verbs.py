@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from procguard.cli.follow_logs import POLLS_PER_LOG_PATH_REFRESH, LogPrinter, follow_logs
-from procguard.cli.guard_verbs import new_events, width_of_terminal
 from procguard.env import guard_folders
 from procguard.errors import GuardError
+from procguard.guard.cli.follow_logs import POLLS_PER_LOG_PATH_REFRESH, LogPrinter, follow_logs
+from procguard.guard.cli.guard_verbs import new_events, width_of_terminal
 from procguard.guard.control.client import ControlClient
 from procguard.main import main
 from tests.guard.fake_guard import STARTED_AT, FakeCommands, fake_guard, worker

@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from procguard.cli.guard_watch import PrintedScreen, live_screen, watch
 from procguard.errors import GuardUnreachable
+from procguard.guard.cli.guard_watch import PrintedScreen, live_screen, watch
 from procguard.guard.control.client import ControlClient
 from tests.cli.test_guard_verbs import StopLoop, scripted_pause
 from tests.guard.fake_guard import STARTED_AT, FakeCommands, fake_guard, worker

@@ -19,13 +19,13 @@ from contextlib import closing
 import pytest
 
 from procguard.adapters import ZMQCommunicationAdapter
-from procguard.agent.watch.step_watch import StepWatch
 from procguard.client import Heart, beat, pause_progress, pause_steps, progress, report_progress, report_step
 from procguard.client.worker import heartbeat
 from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.system.progress import Signal
 from procguard.wire.messages import Phase
 from procguard.wire.progress_messages import Report
+from tests.agent.virtual_time import Detector
 from tests.client.step.test_replica import Harness, no_thread_is_left, quorum_with  # noqa: F401 - a fixture
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until
@@ -108,7 +108,7 @@ def test_a_progress_report_reaches_the_lighthouse_and_the_agent(agent, report):
 def test_only_report_progress_and_report_step_arm_the_agents_timeout_but_any_report_resets_it(agent, name):
     """``beat()`` and ``Manager.report_progress()`` only reset a timeout that is already armed."""
     now = [0.0]
-    watch = StepWatch(60.0, 0, lambda: now[0])
+    watch = Detector(60.0, lambda: now[0])
 
     def alert_after(seconds):
         now[0] += seconds
@@ -228,7 +228,7 @@ def test_one_managers_progress_report_does_not_count_for_another_manager_in_the_
 
 def test_manager_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(agent):
     now = 0.0
-    watch = StepWatch(60.0, 0, lambda: now)
+    watch = Detector(60.0, lambda: now)
 
     def restarts_after(call):
         nonlocal now

@@ -31,10 +31,12 @@ DOCUMENTED = """
 INTERNAL = {"Size", "book_of", "with_book", "with_workers", "optional_fields"}
 """Names in the ``DOCUMENTED`` modules that are implementation details, not public API."""
 COMMANDS = {
-    "procguard": "main",
-    "procguard-lighthouse": "lighthouse.cli",
-    "procguard-worker": "remote_agent.cli",
+    "main": "procguard",
+    "lighthouse.cli": "procguard-lighthouse",
+    "remote_agent.cli": "procguard-worker",
+    "guard.remote_agent.cli": "procguard-worker",
 }
+"""By module, of which each release has some."""
 
 
 def has_module(name):
@@ -116,7 +118,7 @@ def command_facts(name, command):
 
 
 def cli_facts():
-    for name, module in COMMANDS.items():
+    for module, name in COMMANDS.items():
         if has_module(module):
             yield from command_facts(name, import_module(f"procguard.{module}").main)
     if has_module("agent.command_line.options"):
@@ -128,7 +130,7 @@ def cli_facts():
 def http_facts():
     if not has_module("web.server"):
         return
-    from procguard.config.guard import WebConfig
+    from procguard.guard.config.schema import WebConfig
     from procguard.web.server import WebServer
 
     app = WebServer(WebConfig(), Mock(), Mock()).app

@@ -127,9 +127,13 @@ def next_release(tmp_path_factory):
     """A copy of the working tree that reports process exits with a new failure cause."""
     package = shutil.copytree(REPOSITORY / "procguard", tmp_path_factory.mktemp("next") / "procguard")
     for file, pattern, replacement in [
-        ("wire/messages.py", r"\nCAPABILITY_LEVEL = \d+", r"\nCAPABILITY_LEVEL = 99"),
-        ("wire/messages.py", r"    PROCESS_EXIT = 1", r"    FALLBACK = 1\n    NEW = PROCESS_EXIT = 99"),
-        ("wire/messages.py", r"\Z", '_CAUSE_DESCRIPTIONS[CauseKind.FALLBACK] = ""'),
+        ("wire/messages/fields.py", r"\nCAPABILITY_LEVEL = \d+", r"\nCAPABILITY_LEVEL = 99"),
+        (
+            "wire/messages/membership.py",
+            r"    PROCESS_EXIT = 1",
+            r"    FALLBACK = 1\n    NEW = PROCESS_EXIT = 99",
+        ),
+        ("wire/messages/membership.py", r"\Z", '_CAUSE_DESCRIPTIONS[CauseKind.FALLBACK] = ""'),
         ("wire/capabilities.py", r"\Z", r"from procguard.wire.messages import CauseKind\n"),
         (
             "wire/capabilities.py",

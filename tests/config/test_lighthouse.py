@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.config.loader import LighthouseConfig, load_lighthouse_config
 from procguard.config.yaml_file import FILE_BYTES_MAX, read_yaml
 from procguard.errors import ConfigError
+from procguard.guard.config.loader import LighthouseConfig, load_lighthouse_config
 
 SHIPPED = Path(__file__).parent.parent.parent / "configs" / "lighthouse.yaml"
 

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.config.loader import ConfigLoader, GuardConfig
 from procguard.errors import ConfigError
+from procguard.guard.config.loader import ConfigLoader, GuardConfig
 
 WriteYaml = Callable[[str], Path]
 

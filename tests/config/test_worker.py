@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from procguard.config.worker import WorkerConfig, error_file_of, parse_worker
-from procguard.config.worker_requirements import unmet_requirements
 from procguard.errors import UsageError
+from procguard.guard.config.worker_requirements import unmet_requirements
 from tests.permissions import deny_access
 
 COMMAND = {"command": "sleep 1"}

@@ -14,7 +14,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from procguard.agent.command_line.launch_config import build_launch_config
+from procguard.agent.command_line.job_plan import _launch_config
 from procguard.agent.command_line.options import parse
 from procguard.config.lighthouse import load_lighthouse_config
 from procguard.env import TrainerSettings, parse_address
@@ -108,7 +108,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
     program, *arguments = container.command(environment)
     assert program == "procguard-run"
     line = parse(arguments, environment)
-    config = build_launch_config(line, environment)
+    config = _launch_config(line, environment)
     assert config.shutdown_timeout < container.pod["terminationGracePeriodSeconds"]
     assert (settings.lighthouse is not None) == (container in WITH_KEYS)
     for address in filter(None, [settings.lighthouse, config.rdzv_endpoint]):
@@ -170,7 +170,7 @@ def test_the_documented_kubeflow_command_reads_its_topology_from_pet_environment
         "PET_MASTER_ADDR": "job-node-0-0.job",
         "PET_MASTER_PORT": "29500",
     }
-    config = build_launch_config(parse(arguments, variables), variables)
+    config = _launch_config(parse(arguments, variables), variables)
     assert (config.min_nodes, config.max_nodes, config.nproc_per_node) == (4, 4, 2)
     assert (config.node_rank, config.master_addr, config.master_port) == (3, "job-node-0-0.job", 29500)
 

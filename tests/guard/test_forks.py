@@ -22,12 +22,12 @@ import pytest
 
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.socket_file import listen_at
+from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.state_file import StateFile
 from procguard.process.health import notify_socket, stacks
-from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.health.notify_socket import NotifySocket
 from procguard.process.manager import ProcessManager
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from tests.guard.programs import WAIT, forked_child, process
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import DEADLINE_S, until
@@ -120,7 +120,7 @@ def test_every_subprocess_call_in_the_process_package_holds_the_lock_that_blocks
     modules = Path(stacks.__file__).parent.parent.rglob("*.py")
     lines = [line for module in modules for line in module.read_text().splitlines()]
     starts = [at for at, line in enumerate(lines) if "subprocess.Popen(" in line or "subprocess.run(" in line]
-    assert len(starts) == 3
+    assert len(starts) == 4
     assert all(lines[at - 1].strip() == "with fork_lock:" for at in starts)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from procguard import ProcGuard
 from procguard.adapters import CheckpointAdapter, MockCommunicationAdapter
-from procguard.adapters.communication.base import WorkerFailure
+from procguard.guard.communication.base import WorkerFailure
 from procguard.guard.recovery.state import StateManager
 from procguard.process.exits import ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus

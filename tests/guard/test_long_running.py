@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from procguard import ProcGuard
-from procguard.cli.guard_table import as_text, guard_lines
 from procguard.errors import ConfigError
 from procguard.guard import guard as guard_module
+from procguard.guard.cli.guard_table import as_text, guard_lines
 from tests.cli.guards import Guard, worker
 from tests.harness.waiting import until
 

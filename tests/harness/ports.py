@@ -11,7 +11,7 @@ import random
 import socket
 from contextlib import ExitStack, suppress
 
-from procguard.agent.endpoints import lighthouse_ports
+from procguard.agent.discovery.endpoints import lighthouse_ports
 
 PORTS = range(20_000, 27_000, 2)
 """With the ports that ``master_port`` derives, these end below the defaults of ProcGuard and torchrun."""

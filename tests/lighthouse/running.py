@@ -9,8 +9,8 @@ import sys
 from collections.abc import Mapping
 from contextlib import closing
 
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.protocol import Message
 from tests.harness.process import REPOSITORY, Subprocess

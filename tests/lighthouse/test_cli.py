@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from procguard.config.loader import LighthouseConfig
+from procguard.guard.config.loader import LighthouseConfig
 from procguard.lighthouse.cli import main
 from procguard.wire.messages import Welcome
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest

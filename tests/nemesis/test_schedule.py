@@ -92,7 +92,7 @@ def test_an_invalid_option_exits_with_code_2_and_an_error_that_names_the_value(
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_a_layout_places_replicas_on_the_same_nodes_as_procguard_run(layout):
-    from procguard.agent.replicas.layout import place_groups
+    from procguard.agent.plan import place_groups
 
     assert Layout.parse(str(layout)) == layout
     for node in range(layout.nodes):

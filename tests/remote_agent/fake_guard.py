@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     CommandResult,
     CommandVerb,
     EventKind,

@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 
-from procguard.process.exits import ExitKind, StopReason, WorkerState
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     CommandResult,
     CommandVerb,
     EventKind,
@@ -23,8 +22,7 @@ from procguard.process.remote_messages import (
     RemoteEvent,
     WorkerReport,
 )
-from procguard.process.restart_policy import RestartPolicy
-from procguard.remote_agent.core import (
+from procguard.guard.remote_agent.core import (
     GUARD_RESTART_TIMEOUT_S,
     SIGNAL_INTERRUPTED_ERROR,
     CommandDone,
@@ -45,6 +43,8 @@ from procguard.remote_agent.core import (
     Tick,
     WorkerChanged,
 )
+from procguard.process.exits import ExitKind, StopReason, WorkerState
+from procguard.process.restart_policy import RestartPolicy
 
 RUNNING = WorkerReport(state=WorkerState.RUNNING)
 TIMEOUT_S = 10.0

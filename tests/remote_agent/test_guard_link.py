@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from procguard.errors import GuardUnreachable, ProcGuardError, UsageError
-from procguard.process.remote_messages import LogEnd
-from procguard.remote_agent.guard_link import GuardLink, GuardUrl
+from procguard.guard.remote.messages import LogEnd
+from procguard.guard.remote_agent.guard_link import GuardLink, GuardUrl
 
 
 @contextmanager

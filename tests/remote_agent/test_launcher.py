@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from procguard.guard.remote.messages import CommandVerb, EventKind
 from procguard.process.exits import ExitKind, StopReason, WorkerState
-from procguard.process.remote_messages import CommandVerb, EventKind
 from tests.guard.processes import kill, lives
 from tests.harness.waiting import until
 from tests.remote_agent.conftest import Launch

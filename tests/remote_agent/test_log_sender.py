@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from procguard.errors import GuardUnreachable
+from procguard.guard.remote.messages import LogEnd
+from procguard.guard.remote_agent.log_sender import CHUNK_BYTES, NO_PROGRESS_RETRY_S, LogSender
 from procguard.process.log_offsets import LogPart
-from procguard.process.remote_messages import LogEnd
-from procguard.remote_agent.log_sender import CHUNK_BYTES, NO_PROGRESS_RETRY_S, LogSender
 
 LOGS = {"stdout": b"o" * (2 * CHUNK_BYTES + 1), "stderr": b"e"}
 

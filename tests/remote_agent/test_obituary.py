@@ -11,12 +11,12 @@ from contextlib import closing
 
 import pytest
 
+from procguard.guard.remote_agent import obituary
+from procguard.guard.remote_agent.obituary import ExitReporter, cause_of
 from procguard.process.exits import Exit, ExitKind
-from procguard.remote_agent import obituary
-from procguard.remote_agent.obituary import ExitReporter, cause_of
 from procguard.system import proc
 from procguard.transport.base import Frame
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import Ack, Cause, CauseKind, Obituary, Process
 from procguard.wire.protocol import KIND_OF

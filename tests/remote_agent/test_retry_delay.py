@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard.remote_agent.launcher import RETRY_S, retry_delay_s
+from procguard.guard.remote_agent.launcher import RETRY_S, retry_delay_s
 
 
 def test_retry_delay_grows_exponentially_and_stays_capped_after_many_failed_attempts():

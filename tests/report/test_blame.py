@@ -11,10 +11,12 @@ from procguard.report.accounting import LOST_UNSEEN, Entry, apply
 from procguard.report.record import LaunchRecord
 from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind, FeedEvent
+from procguard.wire.legacy import with_cause
 
 
 def event(kind, host, text):
-    return FeedEvent(kind, 5, "a", (host,), text)
+    """As the last release sends it."""
+    return with_cause(FeedEvent(kind, 5, "a", (host,), text))
 
 
 TRAINING = (
@@ -56,7 +58,7 @@ def test_the_preemption_of_one_node_is_a_departure_of_that_node(events):
 def test_the_diagnosed_host_is_blamed_even_if_a_rank_on_another_host_exited_first(cause):
     note = event(EventKind.NOTE, "healthy", "rank 0 raised OSError")._replace(culprits=("faulty",))
     origin = event(EventKind.FAILURE_ORIGIN, "healthy", "rank 2 lost its peer")
-    for events in permutations([TERMINATED._replace(text=cause), origin, note]):
+    for events in permutations([event(EventKind.FAILURE, "healthy", cause), origin, note]):
         assert account(*events) == one_failure(note.text)
 
 

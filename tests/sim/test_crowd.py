@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from random import Random
 
-from procguard.config.loader import LighthouseConfig
+from procguard.guard.config.loader import LighthouseConfig
 from sim.crowd import DEFAULTS, Crowd, NetworkNoise, check_failed_members_expire, run_with_noise
 from sim.scale import run_with_crashes
 

@@ -48,7 +48,7 @@ def limitation(reason):
 @pytest.mark.parametrize(
     "start",
     [
-        Start.HOME,
+        Start.ADDRESS,
         Start.SCRIPT,
         pytest.param(
             Start.DIRECTORY,
@@ -117,5 +117,5 @@ def test_a_spare_takes_the_rank_of_a_lost_holder():
     [(HostKind.FREEZE, 1), (HostKind.FREEZE_LAUNCHER, 0), (HostKind.CUT, 0), (HostKind.HUNG_STORAGE, 0)],
 )
 def test_the_lighthouse_moves_only_if_it_is_unreachable_and_its_lease_lapses(kind, takeovers):
-    trace = trace_of(Start.HOME, Fault(kind, step=4, length_s=20.0), script=Script(steps=50))
+    trace = trace_of(Start.ADDRESS, Fault(kind, step=4, length_s=20.0), script=Script(steps=50))
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (takeovers, 2)

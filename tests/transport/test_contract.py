@@ -32,9 +32,10 @@ from procguard.transport.base import (
     Subscribed,
     Unsubscribed,
 )
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.transport.zmq.key_files import make_directory, read_member, read_server
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, ServerKeys, SingleKeyAllowList
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import DEADLINE_S, until

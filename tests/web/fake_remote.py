@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.remote.api import RemoteWorkerView
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     CommandVerb,
     Heartbeat,
     HeartbeatAnswer,

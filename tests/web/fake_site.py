@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from procguard.admin.query import Target
-from procguard.config.guard import WebConfig
+from procguard.guard.config.schema import WebConfig
 from procguard.guard.control.snapshot import GuardSnapshot
 from procguard.process.log_offsets import LogPart
 from procguard.web.server import WebServer

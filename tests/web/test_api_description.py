@@ -22,7 +22,7 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from procguard.config.guard import WebConfig
+from procguard.guard.config.schema import WebConfig
 from procguard.web.server import WebServer
 from tests.harness.waiting import DEADLINE_S
 from tests.lighthouse.running import Running

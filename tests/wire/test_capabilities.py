@@ -30,7 +30,9 @@ LEVEL_0_MAXIMUM = {
 }
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
 ONLY_IN_LATER_FIELDS = {
+    "CancelKind": 5,
     "CheckDecision": 2,
+    "EventCause": 5,
     "EventKind": 12,
     "HealthState": 5,
     "HealthIncidentKind": 2,

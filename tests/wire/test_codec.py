@@ -24,6 +24,7 @@ from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
 from procguard.wire.diagnosis_messages import SavedState, Vitals
+from procguard.wire.feed_messages import FeedEvent
 from procguard.wire.group_messages import GROUP
 from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK, UncaughtError
@@ -47,8 +48,9 @@ from procguard.wire.messages import (
     UInt63,
     Welcome,
 )
+from procguard.wire.node_list_messages import NodeListAnswer
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
-from procguard.wire.rendezvous_messages import NodeOffer
+from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
 from procguard.wire.snapshot_messages import (
     CostView,
     HealthView,
@@ -487,6 +489,10 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
+        FeedEvent: {"cause": None},
+        NodeListAnswer: {"is_other_job": False},
+        NodeReport: {"failure_kind": CancelKind.WORKER_FAILED},
+        RunStatus: {"cancel_cause": None},
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED},

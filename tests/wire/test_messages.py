@@ -61,7 +61,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         15: "Vitals",
         16: "Blocked",
         17: "LaunchReport",
-        18: "RosterRequest",
+        18: "NodeListRequest",
         19: "LeaseUpdate",
         20: "CheckReport",
         21: "FeedRequest",
@@ -84,7 +84,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         48: "Diagnose",
         49: "Abort",
         50: "LaunchStatus",
-        51: "RosterAnswer",
+        51: "NodeListAnswer",
         52: "CheckAnswer",
         53: "FeedAnswer",
     }

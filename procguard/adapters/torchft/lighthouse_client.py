@@ -30,7 +30,7 @@ from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.membership import TOKEN_BYTES, this_process
 from procguard.env import parse_name
 from procguard.errors import LighthouseUnreachable
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import encode
 from procguard.wire.messages import Heartbeat, Hello, Incarnation, Participant, Phase, Rank
 from procguard.wire.messages import Quorum as FormedQuorum

@@ -24,7 +24,7 @@ from procguard.lighthouse.core import Core
 from procguard.lighthouse.epoch_file import first_epoch
 from procguard.lighthouse.events import LighthouseOptions
 from procguard.lighthouse.service import Service
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from procguard.wire.messages import Settings
 
 _log = logging.getLogger(__name__)

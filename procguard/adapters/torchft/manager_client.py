@@ -39,7 +39,7 @@ from procguard.adapters.torchft.rank_member import (
 from procguard.adapters.torchft.results import QuorumResult
 from procguard.aliases import keep_old_names
 from procguard.errors import ProtocolError, UsageError
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 
 DEFAULT_QUORUM_TIMEOUT = timedelta(seconds=60)
 RETRY_S = 0.25

@@ -10,8 +10,8 @@ import click
 from procguard.admin.query import timeout_of
 from procguard.agent.checks.hardware import Hardware, failures
 from procguard.agent.checks.rules import GPU, INFINIBAND, Finding
-from procguard.agent.commands import CommandRunner
 from procguard.exit_codes import UNFIT_NODE
+from procguard.process.command_runner import CommandRunner
 from procguard.system.text import printable, table
 
 

@@ -15,8 +15,8 @@ import msgspec
 
 from procguard.agent.checks import rules
 from procguard.agent.checks.rules import Finding, Gpu, Selection
-from procguard.agent.command_line.devices import NVML
-from procguard.agent.commands import CommandRunner
+from procguard.agent.workers.devices import NVML
+from procguard.process.command_runner import CommandRunner
 from procguard.system.decoding import resolved
 from procguard.system.helper_process import describe_exit
 

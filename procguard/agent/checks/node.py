@@ -1,4 +1,7 @@
-"""Decides when an agent runs the built-in checks, and whether its node then retires."""
+"""Decides when an agent runs the built-in checks, and whether its node then retires.
+
+The lighthouse compares the results across the whole job.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +9,26 @@ import logging
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
+from procguard.admin.query import Observer
 from procguard.agent.checks import rules
 from procguard.agent.checks.hardware import WHOLE_NODE, Hardware, failures
-from procguard.agent.checks.job_link import JobLink
 from procguard.agent.checks.pairs import POLL_S, run_pairs
 from procguard.agent.checks.rules import Finding
-from procguard.agent.commands import CommandRunner
+from procguard.agent.link import GroupLink
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
-from procguard.wire.check_messages import NAMES_MAX, CheckDecision, CheckReport
+from procguard.env import TrainerSettings
+from procguard.errors import ProcGuardError
+from procguard.process.command_runner import CommandRunner
+from procguard.transport.base import MemberTransport
+from procguard.transport.zmq.key_files import member_keys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
+from procguard.wire.check_messages import NAMES_MAX, CheckAnswer, CheckDecision, CheckReport
+from procguard.wire.codec import try_decode
 from procguard.wire.messages import clipped
 
 _log = logging.getLogger(__name__)
@@ -26,6 +37,9 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 UNEXPLAINED_FAILURES = 2
 RETIREMENT_TIMEOUT_S = 20.0
 NAME_CHARS_MAX = 200
+PASSED_TIMEOUT_S, FAILED_TIMEOUT_S = 2.0, 60.0
+"""A healthy node does not wait for a lighthouse. A faulty one waits long enough for a takeover."""
+REPEAT_S = 1.0
 
 
 class NodeChecks:
@@ -120,3 +134,43 @@ class NodeChecks:
         with suppress(OSError):
             boot_id = BOOT_ID.read_text(encoding="ascii").strip()
         return host, tuple(f"{boot_id}/{name}" for name in self._hardware.gpu_uuids[:NAMES_MAX] or [host])
+
+
+class JobLink(NamedTuple):
+    job_id: str
+    nodes: int
+    connect: Callable[[], MemberTransport]
+
+    def ask(self, report: CheckReport, commands: CommandRunner) -> CheckAnswer | None:
+        """Return the final answer, or None if the lighthouse is unreachable."""
+        began_at, timeout_s = time.monotonic(), FAILED_TIMEOUT_S if report.failed else PASSED_TIMEOUT_S
+        has_answered = False
+        with suppress(ProcGuardError, OSError), closing(Observer(self.connect())) as observer:
+            while (waited_s := time.monotonic() - began_at) < timeout_s and not commands.is_stopped:
+                observer.send(report._replace(waited_s=waited_s))
+                observer.transport.wait(REPEAT_S)
+                for answer in observer.receive(try_decode):
+                    if isinstance(answer, CheckAnswer):
+                        has_answered = True
+                        if answer.decision is not CheckDecision.WAIT:
+                            return answer
+                if has_answered:
+                    commands.sleep(REPEAT_S)
+        return None
+
+
+def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLink | None:
+    """Return None unless the job can have several nodes, and a lighthouse connects them."""
+    if link.job_nodes > 1:
+        settings = TrainerSettings.read(link.environment)
+
+        def connect() -> MemberTransport:
+            assert settings.lighthouse is not None
+            host, port = settings.lighthouse.host, settings.lighthouse.port
+            return ZmqMemberTransport(host, port, member_keys(settings.keys, settings.group or ""))
+
+        assert settings.job_id is not None
+        return JobLink(settings.job_id, link.job_nodes, connect)
+    if rendezvous and rendezvous.limits.max_nodes > 1:
+        return JobLink(rendezvous.run_id, rendezvous.limits.min_nodes, rendezvous.connect)
+    return None

@@ -14,8 +14,8 @@ from typing import NamedTuple, cast
 import msgspec
 
 from procguard.agent.checks.rules import Status
-from procguard.agent.commands import CommandRunner
 from procguard.client.rendezvous.rounds import Round
+from procguard.process.command_runner import CommandRunner
 from procguard.system.decoding import resolved
 from procguard.system.files import replace_file
 

@@ -10,16 +10,16 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from procguard.agent.command_line import slurm
-from procguard.agent.command_line.launch_config import build_launch_config, command
-from procguard.agent.command_line.options import CommandLine, parse
+from procguard.agent.command_line.job_plan import build_plan
+from procguard.agent.command_line.options import parse
 from procguard.agent.command_line.slurm_stand_in import StandIn
-from procguard.agent.files.launch_directory import launch_directory
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
-from procguard.agent.narration.account import Account
-from procguard.agent.replicas.budget import MAX_RESTARTS, UNLIMITED_RESTARTS, RestartBudget
+from procguard.agent.plan import JobPlan
+from procguard.agent.workers.launch_directory import launch_directory
 from procguard.errors import ChildFailedError, ProcGuardError, SignalException, UsageError
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
+from procguard.report.console.launch import LaunchConsole
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
 from procguard.system.text import printable_lines
@@ -35,52 +35,47 @@ def main(arguments: Sequence[str] | None = None) -> None:
     # down gracefully and has time to write the workers' in-memory checkpoints to disk.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
-    account = Account(is_command=True)
+    console = LaunchConsole(is_command=True)
     level = "WARNING"
     try:
-        with ctrl_c.Interruptible(), account.activate():
+        with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
             with log_output(LOG_FORMAT, level := log_level(os.environ)), launch_directory():
-                program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
                     stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
                     slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
-                status = _launch(line, program, words)
+                if line.options["seed_micro_batches"]:
+                    os.environ["PROCGUARD_SEED_MICRO_BATCHES"] = "1"
+                status = _launch(build_plan(line, os.environ), console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
-        account.is_stopped = True
+        console.is_stopped = True
     except SystemExit as error:
         if error.code != ctrl_c.EXIT_STATUS:
             raise
         status = ctrl_c.EXIT_STATUS
-        account.stop(signal.SIGINT)
+        console.stop(signal.SIGINT)
     except ChildFailedError as error:
-        status = report_failure(error, account, partial(print, file=sys.stderr))
+        status = report_failure(error, console, partial(print, file=sys.stderr))
     except ProcGuardError as error:
         print(f"procguard-run: {printable_lines(str(error))}", file=sys.stderr)
         status = code_for(error)
     with log_output(LOG_FORMAT, level):
-        account.close(status)
+        console.close(status)
     if stand_in is not None:
         with log_output(LOG_FORMAT, "WARNING"):
             stand_in.finish(status)
     raise SystemExit(status)
 
 
-def _launch(line: CommandLine, program: str, words: tuple[str, ...]) -> int:
-    if line.options["seed_micro_batches"]:
-        os.environ["PROCGUARD_SEED_MICRO_BATCHES"] = "1"
-    if line.options["replicas"]:
-        from procguard.agent.replicas.supervisor import run_replicas
+def _launch(plan: JobPlan, console: LaunchConsole) -> int:
+    if plan.replicas:
+        from procguard.agent.node.launcher import run_replicas
 
-        return run_replicas(line, (program, *words), os.environ)
-    config, link = build_launch_config(line, os.environ), GroupLink()
-    if config.checkpoint_dir and "max_restarts" not in line.given:
-        config.max_restarts = UNLIMITED_RESTARTS
-        link.budget = RestartBudget(MAX_RESTARTS, reset_on_progress=True)
-    run_group(config, program, words, link)
+        return run_replicas(plan, console)
+    run_group(plan, GroupLink(console=console))
     return DONE
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from procguard.agent.command_line import values
 from procguard.agent.command_line.values import ValueParser
-from procguard.agent.files.logs import Std
-from procguard.agent.warm.packages import package_patterns
+from procguard.agent.workers.logs import Std
+from procguard.agent.workers.safe_packages import package_patterns
 
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
 FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from procguard.agent.command_line import slurm
-from procguard.agent.hosting.core import LAPSED_S, RENEW_S
+from procguard.agent.discovery.hosting import LAPSED_S, RENEW_S
 from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.exit_codes import SIGNAL_BASE, STOPPED
 from procguard.lighthouse.lease import LEASE_DIRECTORY, RECORD_BYTES_MAX, read_lease

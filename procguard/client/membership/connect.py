@@ -12,8 +12,8 @@ from procguard.client.membership.membership import Identity, Membership
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.env import Address
 from procguard.system.promptness import request_short_time_slice
-from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.rank_server import ZmqRankServer
 
 

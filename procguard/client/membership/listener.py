@@ -31,8 +31,8 @@ from procguard.client.membership.spawn import NO_FD, inherited_fds
 from procguard.system.kernel_calls import pidfd_from_parent
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.signals import JOB_WIDE_SIGNALS
-from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.codec import WIRE
 from procguard.wire.listener_messages import LogLine

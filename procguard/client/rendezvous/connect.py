@@ -37,7 +37,7 @@ def connect(
     connect_timeout_s: float = 60.0,
     keep_alive_s: float = 0.0,
     is_shared: bool = True,
-    home: Address | None = None,
+    fixed_address: Address | None = None,
     may_move: bool = False,
     waits_as_spare: bool = False,
     environ: Mapping[str, str] = os.environ,
@@ -53,7 +53,7 @@ def connect(
         address: this node's address. Default: the local address that routes to the lighthouse.
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
-        home: the address at which node 0 starts the lighthouse. Its host is also node 0's ``MASTER_ADDR``.
+        fixed_address: where node 0 starts the lighthouse. Its host is also node 0's ``MASTER_ADDR``.
         may_move: whether another node can take over a lighthouse that is not shared.
         waits_as_spare: whether to wait beyond ``join_timeout_s`` while the run is full.
 
@@ -88,8 +88,8 @@ def connect(
         master_port,
         join_timeout_s,
         connect_timeout_s,
-        needs_node_0=not (is_shared or may_move or home),
-        home=home,
+        needs_node_0=not (is_shared or may_move or fixed_address),
+        fixed_address=fixed_address,
         keep_alive_s=keep_alive_s,
         replica=_replica_group_of_run(settings, run_id),
         waits_as_spare=waits_as_spare,

@@ -32,6 +32,8 @@ from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, CauseKind, Incarnation, clipped
 from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
+    CancelCause,
+    CancelKind,
     Finish,
     HostedReplica,
     NodeOffer,
@@ -73,7 +75,7 @@ class NodeOptions(NamedTuple):
     """How long the lighthouse may be unresponsive before it is considered unreachable."""
     needs_node_0: bool = False
     """Whether every round must include node 0, wherever the lighthouse is."""
-    home: Address | None = None
+    fixed_address: Address | None = None
     """Where node 0 starts the lighthouse. Until it has moved from there, every round must include node 0."""
     keep_alive_s: float = 0.0
     """A lower bound on the heartbeat timeout of every node in the run. 0 sets no bound."""
@@ -145,12 +147,15 @@ class LighthouseRendezvous:
                     self._changed.wait(POLL_INTERVAL_S)
                 if self._session.assignment is not None:
                     joined = _round_for_node(self._options.name, self._session.assignment)
-                    home = self._options.home
-                    if home is not None and not joined.nodes[0].node_rank:
-                        joined = joined._replace(master_addr=home.host)
+                    fixed_address = self._options.fixed_address
+                    if fixed_address is not None and not joined.nodes[0].node_rank:
+                        joined = joined._replace(master_addr=fixed_address.host)
                         break
-                    is_at_home = home is not None and Address(*current_address(home.host, home.port)) == home
-                    if not (is_at_home or (self._options.needs_node_0 and joined.nodes[0].node_rank)):
+                    has_not_moved = (
+                        fixed_address is not None
+                        and Address(*current_address(fixed_address.host, fixed_address.port)) == fixed_address
+                    )
+                    if not (has_not_moved or (self._options.needs_node_0 and joined.nodes[0].node_rank)):
                         break
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)
@@ -170,14 +175,18 @@ class LighthouseRendezvous:
     def cancel_reason(self) -> str:
         return self._session_thread.cancel_reason
 
+    def cancel_cause(self) -> CancelCause:
+        with self._changed:
+            return self._session.cancel_cause
+
     def on_canceled(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` on a background thread when a round is canceled. It must return quickly."""
         self._session_thread.callbacks.append(callback)
 
-    def workers_failed(self, text: str) -> bool:
+    def workers_failed(self, text: str, kind: CancelKind = CancelKind.WORKER_FAILED) -> bool:
         """Report a worker failure. Return False if the run has ended or reached its restart limit."""
         with self._changed:
-            self._session.workers_failed(text, time.monotonic())
+            self._session.workers_failed(text, time.monotonic(), kind)
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol
 
+from procguard.wire.rendezvous_messages import CancelCause, CancelKind
+
 
 class Node(NamedTuple):
     name: str
@@ -80,11 +82,15 @@ class Rendezvous(Protocol):
         """Return why the current round was canceled, or "" if it is valid. Never blocks or raises."""
         ...
 
+    def cancel_cause(self) -> CancelCause:
+        """Return the cause that ``cancel_reason`` describes."""
+        ...
+
     def on_canceled(self, callback: Callable[[], None]) -> None:
         """Register a callback for the cancellation of a round. It may run on any thread."""
         ...
 
-    def workers_failed(self, text: str) -> bool:
+    def workers_failed(self, text: str, kind: CancelKind) -> bool:
         """Report a worker failure, and return False if no restart remains.
 
         Failures on several nodes in the same round count as one.

@@ -13,9 +13,12 @@ from math import inf
 from typing import Any
 
 from procguard.client.membership.session import RETRY_DELAY_MIN_S, Reconnect, RetryTimer, ToLighthouse
+from procguard.wire.legacy import cancel_cause_of
 from procguard.wire.messages import Cause, HelloWanted, Incarnation, Rejected, Rejoin
 from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import (
+    CancelCause,
+    CancelKind,
     Finish,
     NodeOffer,
     NodeReport,
@@ -84,8 +87,8 @@ class NodeSession:
         """Request to join the next round, or withdraw the request if ``offer`` is None."""
         self._change(now, offer=offer, finish=Finish.NOT_YET, failure="")
 
-    def workers_failed(self, text: str, now: float) -> None:
-        self._change(now, failure=text or "no reason given")
+    def workers_failed(self, text: str, now: float, kind: CancelKind = CancelKind.WORKER_FAILED) -> None:
+        self._change(now, failure=text or "no reason given", failure_kind=kind)
 
     def finished(self, finish: Finish, now: float) -> None:
         self._change(now, finish=finish)
@@ -167,6 +170,13 @@ class NodeSession:
         if self.status.round > self.round.id:
             return "the job continued without this node"
         return self.status.called_off
+
+    @property
+    def cancel_cause(self) -> CancelCause:
+        status = self.status
+        if self.eviction_cause or self.round is None or status is None or status.round != self.round.id:
+            return CancelCause()
+        return status.cancel_cause or cancel_cause_of(status.called_off)
 
     # --- messages from the lighthouse
 

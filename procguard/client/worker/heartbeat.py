@@ -33,7 +33,7 @@ from procguard.errors import ProtocolError, UsageError
 from procguard.system.threads import JobThread
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import ClientCodec
 from procguard.wire.guard_messages import GUARD, GUARD_JOB_ID, Answer, Command
 from procguard.wire.legacy import GUARD_PROBE, version_mismatch

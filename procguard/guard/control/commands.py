@@ -21,6 +21,7 @@ from procguard.guard.control.snapshot import (
     WorkerSnapshot,
 )
 from procguard.guard.event_log import EventLog
+from procguard.guard.monitoring.reports import FailureReports
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.plan import Journal, Step
 from procguard.guard.recovery.state import StateManager
@@ -28,7 +29,6 @@ from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY, LEFT_OUT_FI
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus
-from procguard.process.health.reports import FailureReports
 from procguard.process.log_offsets import LogPart
 from procguard.system.signals import signal_name
 

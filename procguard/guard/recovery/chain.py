@@ -27,8 +27,8 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
-from procguard.config.guard import RecoveryConfig
 from procguard.errors import StateError
+from procguard.guard.config.schema import RecoveryConfig
 from procguard.guard.recovery import plan, tasks
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome

@@ -27,8 +27,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from procguard.config.guard import RecoveryConfig
 from procguard.errors import GuardError, StateError, UsageError
+from procguard.guard.config.schema import RecoveryConfig
 from procguard.guard.recovery.chain import EXIT_GAVE_UP, Chain
 from procguard.guard.recovery.desired_state import Completion, DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome

@@ -21,10 +21,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.adapters.communication.base import CommunicationAdapter
-from procguard.config.guard import GuardConfig, replica_id_of
 from procguard.config.worker import WorkerConfig
 from procguard.errors import StateError, UsageError
+from procguard.guard.communication.base import CommunicationAdapter
+from procguard.guard.config.schema import GuardConfig, replica_id_of
+from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.config_diff import WorkerChanges, changed_keys, diff_workers
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler
@@ -32,7 +33,6 @@ from procguard.guard.recovery.plan import ALIVE_STATES
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY
 from procguard.process.exits import StopReason
-from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 from procguard.process.orphans import find_by_token
 from procguard.process.records import RecordBook

@@ -24,11 +24,11 @@ from procguard.config.worker import WorkerConfig
 from procguard.guard.recovery.plan import ALIVE_STATES, WorkerView, stop_order
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
+from procguard.guard.recovery.tasks_file import tasks_environment
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import Stop, StopReason, WorkerState
 from procguard.process.health.events import HealthStatus
 from procguard.process.restart_policy import RestartPolicy
-from procguard.process.tasks_file import tasks_environment
 
 _log = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ A *launcher* (``procguard-worker``) runs each remote worker and reports to the g
 
 Start with ``workers``, which lets the guard manage remote workers like local ones. ``session`` is the state
 machine for one launcher, and ``api`` is the interface that the HTTP server calls. The messages are defined in
-``procguard.process.remote_messages``.
+``procguard.guard.remote.messages``.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from procguard.process.remote_messages import Heartbeat, HeartbeatAnswer, Registered, Registration
+from procguard.guard.remote.messages import Heartbeat, HeartbeatAnswer, Registered, Registration
 
 
 class RemoteWorkerView(NamedTuple):

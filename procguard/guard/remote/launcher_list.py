@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from procguard.process.remote_messages import Registration, RemoteCommand
+from procguard.guard.remote.messages import Registration, RemoteCommand
 from procguard.system.files import replace_file
 
 _log = logging.getLogger(__name__)

@@ -25,15 +25,15 @@ from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.remote.api import RemoteWorkerView
 from procguard.guard.remote.launcher_list import KnownLauncher, LauncherList
 from procguard.guard.remote.log_copy import LogCopy
-from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherConnected, RemoteSession
-from procguard.process.log_offsets import LogPart
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     Heartbeat,
     HeartbeatAnswer,
     Registered,
     Registration,
     RemoteCommand,
 )
+from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherConnected, RemoteSession
+from procguard.process.log_offsets import LogPart
 from procguard.system.event_loop import EventLoop
 
 _log = logging.getLogger(__name__)

@@ -21,16 +21,7 @@ from math import inf
 from typing import Any, TypeAlias
 
 from procguard.errors import Conflict, NotRegistered
-from procguard.process.events import (
-    WorkerEnded,
-    WorkerEvent,
-    WorkerStarted,
-    WorkerStatus,
-    WorkerUnkillable,
-)
-from procguard.process.exits import Exit, ExitKind, WorkerState
-from procguard.process.health.events import HealthStatus
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     CommandVerb,
     EventKind,
     ExitReport,
@@ -40,6 +31,15 @@ from procguard.process.remote_messages import (
     RemoteEvent,
     WorkerReport,
 )
+from procguard.process.events import (
+    WorkerEnded,
+    WorkerEvent,
+    WorkerStarted,
+    WorkerStatus,
+    WorkerUnkillable,
+)
+from procguard.process.exits import Exit, ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
 
 COMMANDS_COUNT_MAX = 1_000
 """The maximum number of outstanding commands per worker."""

@@ -17,7 +17,11 @@ from typing import Any
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import UsageError
+from procguard.guard.monitoring.reports import FailureReports
+from procguard.guard.monitoring.watched_worker import WorkerUsage
+from procguard.guard.recovery.tasks_file import TASKS_FILE_VARIABLE
 from procguard.guard.remote.launchers import Launchers
+from procguard.guard.remote.messages import CommandVerb, RemoteCommand
 from procguard.guard.remote.session import (
     CommandDone,
     Effect,
@@ -30,10 +34,6 @@ from procguard.guard.remote.session import (
 from procguard.process.events import WorkerEvent, WorkerStatus
 from procguard.process.exits import Stop
 from procguard.process.health.events import HealthStatus
-from procguard.process.health.reports import FailureReports
-from procguard.process.health.watched_worker import WorkerUsage
-from procguard.process.remote_messages import CommandVerb, RemoteCommand
-from procguard.process.tasks_file import TASKS_FILE_VARIABLE
 from procguard.system.signals import signal_number
 
 _log = logging.getLogger(__name__)

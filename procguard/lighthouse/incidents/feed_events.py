@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 
+from procguard.exit_codes import STOPPED
 from procguard.lighthouse.members import Job, Member, Slot
 from procguard.wire.divergence import divergence_among, is_verification, outvoted_among
-from procguard.wire.feed_messages import EventKind, FeedEvent
+from procguard.wire.feed_messages import EventCause, EventKind, FeedEvent
 from procguard.wire.messages import Cause, CauseKind, Divergence, LeaveReason, Notice, Quorum
 
 HOSTS_MAX = 64
@@ -74,12 +75,23 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
         undetected_s = job.health.progress.gap_s(now)
     elif kind is EventKind.FAILURE:
         undetected_s = now - min([each.heartbeat_at for each in member.slots.values()], default=now)
-    event = _event(kind, job, member, str(cause), undetected_s)
+    event = _event(kind, job, member, str(cause), undetected_s)._replace(
+        cause=_event_cause(cause, member, slot)
+    )
     feed.add(event._replace(hosts=(slot.process.host,)) if slot else event, now)
     if feed.members.pop(member.replica_id, None) is not None:
         feed.has_lost_member = True
         if not notice.left_in_good_order:
             job.health.record_dropout(member.replica_id, str(cause), now)
+
+
+def _event_cause(cause: Cause, member: Member, slot: Slot | None) -> EventCause:
+    if cause.kind is CauseKind.LOST_IN_RESTART:
+        return EventCause.NOT_BACK
+    if cause.exit_code is None or cause.signal is not None:
+        return EventCause.OTHER
+    is_terminated = cause.exit_code == STOPPED and slot is not None and member.group_world_size > 1
+    return EventCause.RANK_TERMINATED if is_terminated else EventCause.EXIT_CODE
 
 
 def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float) -> None:

@@ -17,8 +17,10 @@ from typing import NamedTuple
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.store import Store
-from procguard.wire.messages import Cause, Incarnation, Rejected, Rejection
+from procguard.wire.messages import Cause, CauseKind, Incarnation, Rejected, Rejection
 from procguard.wire.rendezvous_messages import (
+    CancelCause,
+    CancelKind,
     Finish,
     NodeOffer,
     NodeReport,
@@ -71,6 +73,7 @@ class Run:
         """After a lighthouse restart, the last time that a node reported which round it is in."""
         self.cancel_reason = ""
         """Why the current round was canceled, or empty if it is still running."""
+        self._cancel_cause = CancelCause()
         self.finished: dict[str, Finish] = {}
         """The nodes whose workers succeeded in the current round, including nodes that have since left."""
         self.failure = ""
@@ -135,7 +138,7 @@ class Run:
         is_in_round = self._rank_of(name, node) is not None
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
             self.failure = f"workers failed on {name}: {report.failure}"
-            self.cancel_round(self.failure)
+            self.cancel_round(self.failure, report.failure_kind, name)
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
         node.offer, node.can_restart = report.offer, report.finish is not Finish.FINAL
@@ -160,6 +163,7 @@ class Run:
 
     def _begin_round(self, round: RoundAssignment) -> None:
         self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
+        self._cancel_cause = CancelCause()
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
@@ -178,9 +182,10 @@ class Run:
         is_last = allowed is not None and self.restart_count >= allowed
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN
 
-    def cancel_round(self, reason: str) -> None:
+    def cancel_round(self, reason: str, kind: CancelKind = CancelKind.OTHER, node: str = "") -> None:
         """Cancel the current round. If it is already canceled, keep the original reason."""
-        self.cancel_reason = self.cancel_reason or reason
+        if not self.cancel_reason:
+            self.cancel_reason, self._cancel_cause = reason, CancelCause(kind, node)
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
@@ -200,7 +205,7 @@ class Run:
             return
         for name, known in self.nodes.items():
             if known.offer is not None and self._rank_of(name, known) is not None:
-                self.cancel_round(f"{name} is restarting its workers")
+                self.cancel_round(f"{name} is restarting its workers", node=name)
         survivors = {node.name for node in self.round.nodes if _is_alive(node, live.get(node.name))}
         if settling and self.has_missing_nodes(live, ended):
             return
@@ -209,7 +214,9 @@ class Run:
         for node in self.round.nodes:
             if node.name not in survivors and node.name not in self.finished:
                 cause = ended.get(node.name, "it did not reconnect after the lighthouse restarted")
-                self.cancel_round(f"{node.name} was lost: {cause}")
+                has_left = isinstance(cause, Cause) and cause.kind is CauseKind.LEFT
+                kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
+                self.cancel_round(f"{node.name} was lost: {cause}", kind, node.name)
                 self.failure = ""
         if (
             self.exceeds_restart_limit
@@ -294,6 +301,7 @@ class Run:
             self.end,
             self.end_reason,
             self.waiting,
+            self._cancel_cause,
         )
 
     def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
-from procguard.process.remote_messages import LOG_PART_BYTES_MAX
+from procguard.guard.remote.messages import LOG_PART_BYTES_MAX
 from procguard.web.access.admission import HTML_PATHS, Admission, RequestInfo
 from procguard.web.api_errors import ApiError
 

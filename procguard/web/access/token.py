@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.config.guard import token_text
 from procguard.env import Variable
 from procguard.errors import UsageError
+from procguard.guard.config.schema import token_text
 from procguard.system.files import replace_file
 from procguard.web.access.admission import TOKEN_ENV_VAR
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from procguard.errors import UsageError
 from procguard.guard.control.snapshot import WorkerSnapshot
 from procguard.guard.remote.api import RemoteApi, RemoteWorkerView
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     LOG_PART_BYTES_MAX,
     Heartbeat,
     HeartbeatAnswer,

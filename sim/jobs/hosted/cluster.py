@@ -54,7 +54,7 @@ class HostedCluster(Cluster):
     ) -> None:
         if effects:
             self.invariants.lighthouse_acts(owner, core, event, effects)
-        if core is self.lighthouse.core and not core.roster.is_retired:
+        if core is self.lighthouse.core and not core.node_list.is_retired:
             self._stepped(core, event, effects, now)
             return
         for effect in effects:

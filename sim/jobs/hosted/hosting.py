@@ -11,12 +11,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from procguard.admin.query import Observer
-from procguard.agent.hosting import core
-from procguard.agent.hosting.thread import CLOSE_TIMEOUT_S, RECONNECT_S, UNUSED_S
+from procguard.agent.discovery import hosting
+from procguard.agent.discovery.hosting_thread import CLOSE_TIMEOUT_S, RECONNECT_S, UNUSED_S
 from procguard.env import Address
 from procguard.lighthouse.lease import append_lease, read_lease
 from procguard.wire.codec import try_decode
-from procguard.wire.roster_messages import Presence, RosterAnswer
+from procguard.wire.node_list_messages import NodeListAnswer, Presence
 from sim.clock import Alarm
 from sim.jobs.hosted.site import Host, Site
 from sim.jobs.hosted.storage import SharedStorage
@@ -46,10 +46,10 @@ class HostingLoop:
         reported_directory: the checkpoint directory that the workers have reported.
     """
 
-    def __init__(self, launcher: HostingNode, settings: core.Settings, directory: str) -> None:
+    def __init__(self, launcher: HostingNode, settings: hosting.Settings, directory: str) -> None:
         self._launcher, self._host, self._site = launcher, launcher.host, launcher.site
         self._clock = launcher.host.clock
-        self.state = core.Hosting(settings, directory, self._clock.now)
+        self.state = hosting.Hosting(settings, directory, self._clock.now)
         self.is_ready, self.reported_directory = False, ""
         self._connections: dict[Address, tuple[Observer, float]] = {}
         self._inbox: deque[Callable[[float], None]] = deque()
@@ -92,7 +92,7 @@ class HostingLoop:
         self._handle_events()
         for address, (observer, used_at) in list(self._connections.items()):
             for message in observer.receive(try_decode):
-                assert isinstance(message, RosterAnswer)
+                assert isinstance(message, NodeListAnswer)
                 state.receive(address, message, now)
             if now - used_at > UNUSED_S:
                 self._connections.pop(address)[0].close()
@@ -109,17 +109,17 @@ class HostingLoop:
         while self._inbox:
             self._inbox.popleft()(self._clock.now)
 
-    def _perform(self, effect: core.Effect, now: float) -> None:
-        if isinstance(effect, core.Send):
+    def _perform(self, effect: hosting.Effect, now: float) -> None:
+        if isinstance(effect, hosting.Send):
             known = self._connections.get(effect.address)
             observer = known[0] if known else self._connect(effect.address)
             self._connections[effect.address] = observer, now
             observer.send(effect.message)
-        elif isinstance(effect, core.Log):
+        elif isinstance(effect, hosting.Log):
             self._launcher.cluster.line(f"{self._launcher.name}: {effect.text}")
         elif self._is_closed:
             return
-        elif isinstance(effect, core.AccessLease):
+        elif isinstance(effect, hosting.AccessLease):
             self._storage.call(partial(self._access, effect))
         else:
             self._launcher.start_lighthouse(effect.after_epoch)
@@ -131,7 +131,7 @@ class HostingLoop:
 
         return Observer(MemberEnd(*self._site.route(self._host, address), on_input), RECONNECT_S)
 
-    def _access(self, effect: core.AccessLease) -> None:
+    def _access(self, effect: hosting.AccessLease) -> None:
         directory: Any = SharedStorage(self._host.mount)
         record = effect.record and replace(effect.record, address=str(self._host.address))
         try:

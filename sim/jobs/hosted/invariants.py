@@ -34,12 +34,12 @@ from typing import cast
 
 import msgspec
 
-from procguard.agent.hosting.core import RENEW_S, RENEWALS_MISSED_MAX
+from procguard.agent.discovery.hosting import RENEW_S, RENEWALS_MISSED_MAX
 from procguard.exit_codes import DONE
 from procguard.lighthouse.events import BatchEnded, Effect, Event, MessageReceived, SendMessage, TurnEnded
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation, Quorum, QuorumFormed
-from procguard.wire.roster_messages import RosterAnswer, RosterRequest
+from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest
 from sim.jobs.hosted.launcher import HostedLauncher
 from sim.jobs.invariants import JobInvariants
 from sim.jobs.launcher import Launcher, Process
@@ -102,7 +102,7 @@ class HostedInvariants(JobInvariants):
         self._has_only_storage_faults &= fault.kind in STORAGE_KINDS
         self._is_survivable &= isinstance(fault.kind, HostKind)
         plan = self._cluster.plan
-        # Without a home address, a new node does not join a job that has completed training.
+        # Without a fixed address, a new node does not join a job that has completed training.
         is_lost = fault.kind is HostKind.LOSE or (fault.kind in KILLS and plan.start is Start.DIRECTORY)
         if Limitation.NODE_LOST_AFTER_TRAINING in self.tolerated:
             self._is_survivable &= not (is_lost and self._is_ending and plan.nodes > plan.replicas)
@@ -134,7 +134,7 @@ class HostedInvariants(JobInvariants):
     def lighthouse_acts(
         self, owner: HostedLauncher, core: WatchedCore, event: Event, effects: tuple[Effect, ...]
     ) -> None:
-        if core.roster.is_retired and core not in self._retired:
+        if core.node_list.is_retired and core not in self._retired:
             self._retired.add(core)
             if owner.lighthouse is self._cluster.lighthouse:
                 self.lighthouse_exits()
@@ -144,8 +144,8 @@ class HostedInvariants(JobInvariants):
             message = effect.message if isinstance(effect, SendMessage) else None
             if isinstance(message, QuorumFormed) and isinstance(event, (BatchEnded, TurnEnded)):
                 self._formed(owner, message.quorum)
-            elif isinstance(message, RosterAnswer) and isinstance(event, MessageReceived):
-                self._answers(core, cast("RosterRequest", event.message), message)
+            elif isinstance(message, NodeListAnswer) and isinstance(event, MessageReceived):
+                self._answers(core, cast("NodeListRequest", event.message), message)
 
     def _formed(self, owner: HostedLauncher, quorum: Quorum) -> None:
         lighthouse, quorum_id = owner.lighthouse, quorum.quorum_id
@@ -221,7 +221,7 @@ class HostedInvariants(JobInvariants):
 
     # --- launchers
 
-    def _answers(self, core: WatchedCore, request: RosterRequest, answer: RosterAnswer) -> None:
+    def _answers(self, core: WatchedCore, request: NodeListRequest, answer: NodeListAnswer) -> None:
         now, token = self._clock.now, request.token
         if answer.is_retired or core is not self._cluster.lighthouse.core or request.silent_s > 1.0:
             return
@@ -240,7 +240,7 @@ class HostedInvariants(JobInvariants):
         rivals = [
             each.name
             for each in self._launchers()
-            if each.is_seated and each.node_rank == answer.rank and self._is_in_contact(each.name, core)
+            if each.has_rank and each.node_rank == answer.rank and self._is_in_contact(each.name, core)
         ]
         if len(rivals) > 1:
             self._report("one-seat", f"{' and '.join(rivals)} run node rank {answer.rank}")

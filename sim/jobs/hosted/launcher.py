@@ -7,13 +7,13 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from procguard.agent.hosting.core import Settings
-from procguard.agent.replicas.core import Supervision
-from procguard.agent.replicas.seat import presence_after, spare_exit_code
-from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S, Supervisor
+from procguard.agent.discovery.hosting import Settings
+from procguard.agent.node.launcher import LINGER_S
+from procguard.agent.node.loop import NodeLoop
+from procguard.agent.node.machine import AGENT_EXIT_GRACE_S, NodeMachine, presence_after, spare_exit_code
 from procguard.errors import ProcGuardError, SignalException
 from procguard.exit_codes import SIGNAL_BASE, code_for
-from procguard.wire.roster_messages import Presence
+from procguard.wire.node_list_messages import Presence
 from sim.clock import Alarm
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S
 from sim.jobs.hosted.hosting import HostingLoop, HostingNode
@@ -33,7 +33,7 @@ class HostedLauncher(Launcher, HostingNode):
     """One launcher process, from its start to its exit.
 
     Attributes:
-        is_seated: whether it is running the replica groups of ``node_rank``.
+        has_rank: whether it is running the replica groups of ``node_rank``.
     """
 
     def __init__(
@@ -48,13 +48,14 @@ class HostedLauncher(Launcher, HostingNode):
         super().__init__(cluster, node, path, launch_id)
         self.site, self.host, self._spawn_lighthouse = site, site.boot(node), spawn_lighthouse
         self.hosting: HostingLoop | None = None
-        self.is_seated = False
+        self.has_rank = False
         plan = cluster.plan
-        home = None if plan.start is Start.DIRECTORY else address_of(0)
-        launch = launch_id if home and plan.shares_launch_id else "launch"
+        fixed_address = None if plan.start is Start.DIRECTORY else address_of(0)
+        launch = launch_id if fixed_address and plan.shares_launch_id else "launch"
         self.settings = Settings(
             self.name, self.host.address.host, launch, "command", "", "train", plan.nodes,
-            node if home else None, home, is_home=home == self.host.address, timeout_s=plan.quorum_timeout_s,
+            node if fixed_address else None, fixed_address,
+            hosts_fixed_address=fixed_address == self.host.address, timeout_s=plan.quorum_timeout_s,
         )  # fmt: skip
         self._starting: Alarm | None = None
         self._supervisor: Any = None
@@ -88,41 +89,40 @@ class HostedLauncher(Launcher, HostingNode):
             self.hosting.hang_up()
 
     def _run(self) -> None:
-        if self.settings.is_home:
+        if self.settings.hosts_fixed_address:
             self.start_lighthouse(0)
             self._task.wait_until(lambda: self.lighthouse is not None)
         directory = "" if self.cluster.plan.start is Start.SCRIPT else DIRECTORY
         hosting = self.hosting = HostingLoop(self, self.settings, directory)
         try:
-            code = self._run_when_seated(hosting)
+            code = self._run_with_rank(hosting)
             presence, linger_s = presence_after(code), LINGER_S
         except ProcGuardError as error:
             self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")
             code = SIGNAL_BASE + error.sigval if isinstance(error, SignalException) else code_for(error)
             presence, linger_s = Presence.LEAVING, 0.0
-        self.is_seated = False
+        self.has_rank = False
         self.cluster.invariants.launcher_exits(self, code)
         hosting.close(presence, linger_s)
         self.cluster.clock.after(0.0, self.die)
 
-    def _run_when_seated(self, hosting: HostingLoop) -> int:
+    def _run_with_rank(self, hosting: HostingLoop) -> int:
         while True:
-            if (rank := self._wait_for_seat(hosting)) is None:
+            if (rank := self._wait_for_rank(hosting)) is None:
+                assert hosting.state.outcome is not None
                 return spare_exit_code(hosting.state.outcome)
-            self.node_rank, self.is_seated = rank, True
-            self.launch_id = self.launch_id if self.settings.home else hosting.state.job
-            self._supervisor = SimpleNamespace(
-                _node_rank=rank, _is_rank_fixed=self.settings.rank is not None, _inherited=None
-            )
+            self.node_rank, self.has_rank = rank, True
+            self.launch_id = self.launch_id if self.settings.fixed_address else hosting.state.job
+            self._supervisor = SimpleNamespace(_inherited=None)
             self.cluster.line(f"{self.name}: is node {rank}")
             if (code := self._supervise()) is not None:
                 return code
-            self.is_seated = False
+            self.has_rank = False
             self._stop_replaced_groups()
             if self.was_signaled:
                 return SIGNAL_BASE + signal.SIGTERM
 
-    def _wait_for_seat(self, hosting: HostingLoop) -> int | None:
+    def _wait_for_rank(self, hosting: HostingLoop) -> int | None:
         state = hosting.state
         while state.rank is None:
             hosting.check()
@@ -132,9 +132,9 @@ class HostedLauncher(Launcher, HostingNode):
                 raise SignalException("received a stop signal", number)
         return state.rank
 
-    def _keeps_rank(self, supervision: Supervision) -> bool:
-        self._supervisor._core = supervision
-        return Supervisor._follow(self._supervisor, cast("Any", self.hosting))
+    def _keeps_rank(self, node_machine: NodeMachine) -> bool:
+        self._supervisor._machine, self._supervisor._plan = node_machine, self.job
+        return NodeLoop._follow(self._supervisor, cast("Any", self.hosting))
 
     def _stop_replaced_groups(self) -> None:
         clock, agents = self.cluster.clock, self.agents.values()

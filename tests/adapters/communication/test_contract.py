@@ -15,7 +15,7 @@ import pytest
 from procguard.adapters import CommunicationAdapter, MockCommunicationAdapter, ZMQCommunicationAdapter
 from procguard.client import Heart
 from procguard.errors import UsageError
-from procguard.process.remote_messages import REMOTE_VARIABLES
+from procguard.guard.remote.messages import REMOTE_VARIABLES
 from tests.harness.waiting import until
 
 CommandHandler = Callable[[str, Mapping[str, Any]], Any]

@@ -21,11 +21,11 @@ from typing import Any
 import pytest
 
 from procguard.adapters import LighthouseAdapter, WorkerFailure
-from procguard.adapters.communication.lighthouse import is_process_alive
 from procguard.client.membership.membership import this_process
 from procguard.errors import UsageError
-from procguard.process.health.monitor import ProcessMonitor
-from procguard.process.remote_messages import REMOTE_VARIABLES
+from procguard.guard.communication.lighthouse import is_process_alive
+from procguard.guard.monitoring.monitor import ProcessMonitor
+from procguard.guard.remote.messages import REMOTE_VARIABLES
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import (
     Cause,
@@ -142,8 +142,8 @@ class AdapterHarness:
     """An adapter connected to a fake lighthouse, with the heartbeats and failures that it has reported."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **options: object) -> None:
-        monkeypatch.setattr("procguard.adapters.communication.lighthouse.POLL_INTERVAL_S", 0.005)
-        monkeypatch.setattr("procguard.adapters.communication.lighthouse.WAIT_READY_POLL_INTERVAL_S", 0.005)
+        monkeypatch.setattr("procguard.guard.communication.lighthouse.POLL_INTERVAL_S", 0.005)
+        monkeypatch.setattr("procguard.guard.communication.lighthouse.WAIT_READY_POLL_INTERVAL_S", 0.005)
         self.transport = FakeTransport()
         self.heartbeats: list[str] = []
         self.failures: list[WorkerFailure] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from procguard.adapters import MockCommunicationAdapter
-from procguard.adapters.communication.mock import SENT_KEPT_MAX, Sent
+from procguard.guard.communication.mock import SENT_KEPT_MAX, Sent
 
 
 def test_the_history_of_sent_commands_stores_copies_of_the_arguments_and_has_a_maximum_length() -> None:

@@ -22,17 +22,17 @@ from procguard.adapters import (
     MockCommunicationAdapter,
     ZMQCommunicationAdapter,
 )
-from procguard.adapters.communication.registry import adapter_class, make_adapter
 from procguard.client import Heart
-from procguard.config.guard import (
+from procguard.config.worker import WorkerConfig
+from procguard.errors import ConfigError
+from procguard.guard.communication.registry import adapter_class, make_adapter
+from procguard.guard.config.schema import (
     BUILT_IN_ADAPTERS,
     AdapterConfig,
     CommunicationConfig,
     GuardConfig,
     MonitoringConfig,
 )
-from procguard.config.worker import WorkerConfig
-from procguard.errors import ConfigError
 from tests.harness.waiting import until
 
 MODULE = """

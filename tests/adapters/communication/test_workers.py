@@ -7,7 +7,7 @@ processes with the same worker ID.
 
 from __future__ import annotations
 
-from procguard.adapters.communication.workers import PROCESSES_PER_WORKER_MAX, WorkerConnections
+from procguard.guard.communication.workers import PROCESSES_PER_WORKER_MAX, WorkerConnections
 from procguard.wire.guard_messages import GUARD_JOB_ID
 from procguard.wire.messages import Heartbeat, HelloWanted, Incarnation, Phase, Rejected, Settings, Welcome
 from tests.client.fakes import hello

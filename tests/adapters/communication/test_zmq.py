@@ -17,8 +17,9 @@ import pytest
 from procguard.adapters import ZMQCommunicationAdapter
 from procguard.client import Heart
 from procguard.errors import UsageError
-from procguard.process.health.monitor import ProcessMonitor
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+from procguard.guard.monitoring.monitor import ProcessMonitor
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.guard_messages import GUARD, Answer, GuardMessage
 from procguard.wire.messages import Rejected
 from tests.client.fakes import hello
@@ -193,7 +194,7 @@ class BreakableAdapter:
 @pytest.fixture
 def breakable(monkeypatch: pytest.MonkeyPatch) -> Iterator[BreakableAdapter]:
     """Yield an adapter whose transport can be broken, and check that its thread exits on close."""
-    monkeypatch.setattr("procguard.adapters.communication.zmq.WAIT_S_MAX", 0.01)
+    monkeypatch.setattr("procguard.guard.communication.zmq.WAIT_S_MAX", 0.01)
     made = BreakableAdapter()
     yield made
     made.adapter.close()

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
 from procguard.adapters.torch.verification.final_weights import outvoted_rows
 from procguard.adapters.torch.verification.verifier import Verifier
 from procguard.client.step.heal_check import HealCheck
@@ -57,5 +57,5 @@ def test_only_a_strict_majority_of_the_compared_replicas_outvotes_final_weights(
 
 def test_a_diverged_checkpoint_that_cannot_be_renamed_is_reported(caplog):
     directory = Mock(dir_of="step-{}".format, mark_diverged=Mock(side_effect=OSError("read-only")))
-    Snapshotter.retract_checkpoint(Mock(directory=directory, _last_written_step=11))
+    DiskWrites.retract(Mock(_directory=directory, _last_step=11), "0")
     assert "Could not rename step-11, which may hold diverged weights: read-only" in caplog.text

@@ -21,7 +21,7 @@ import pytest
 from procguard.adapters.torchft import LighthouseClient, LighthouseServer, Quorum, QuorumMember, Timestamp
 from procguard.adapters.torchft import lighthouse_server as server_module
 from procguard.admin.query import Observer
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import decode
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 from tests.harness.ports import reserve_ports

@@ -12,11 +12,10 @@ import pytest
 from click.testing import CliRunner
 
 from procguard.agent.checks.hardware import PORT_DOWN_S, Hardware
-from procguard.agent.checks.job_link import JobLink
-from procguard.agent.checks.node import NodeChecks
+from procguard.agent.checks.node import JobLink, NodeChecks
 from procguard.agent.checks.rules import Gpu, Selection, isolate, judge_product, select
-from procguard.agent.commands import CommandRunner
 from procguard.main import main
+from procguard.process.command_runner import CommandRunner
 
 NOT_SUPPORTED, NO_PERMISSION, DRIVER_NOT_LOADED, LOST, RESET_REQUIRED, UNKNOWN = 3, 4, 9, 15, 16, 999
 
@@ -83,8 +82,8 @@ def test_a_node_with_the_library_but_no_driver_is_queried_only_once(nvml):
 
 def test_a_check_that_survives_sigkill_does_not_block_the_agent(monkeypatch):
     spared = []
-    monkeypatch.setattr("procguard.agent.commands._kill", spared.append)
-    monkeypatch.setattr("procguard.agent.commands.KILL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("procguard.process.command_runner._kill", spared.append)
+    monkeypatch.setattr("procguard.process.command_runner.KILL_TIMEOUT_S", 0.01)
     with pytest.raises(TimeoutError):
         CommandRunner().run(["sleep", "1000"], 0.01)
     os.kill(spared[0].pid, signal.SIGKILL)

@@ -8,11 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from procguard.agent.checks.job_link import JobLink
-from procguard.agent.checks.node import NodeChecks
+from procguard.agent.checks.node import JobLink, NodeChecks
 from procguard.agent.checks.rules import Finding
-from procguard.agent.commands import CommandRunner
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.process.command_runner import CommandRunner
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.check_messages import CheckReport
 from tests.compatibility.release import unpack
 from tests.harness.ports import reserve_ports
@@ -47,8 +46,8 @@ def test_a_node_stays_if_most_nodes_fail_the_same_check(caplog):
 
 
 def test_a_node_stays_if_the_lighthouse_is_unreachable(monkeypatch):
-    monkeypatch.setattr("procguard.agent.checks.job_link.FAILED_TIMEOUT_S", 0.1)
-    monkeypatch.setattr("procguard.agent.checks.job_link.REPEAT_S", 0.1)
+    monkeypatch.setattr("procguard.agent.checks.node.FAILED_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("procguard.agent.checks.node.REPEAT_S", 0.1)
     port = reserve_ports()
     assert node(port).before_round(has_failed=True) == ""
 
@@ -56,7 +55,7 @@ def test_a_node_stays_if_the_lighthouse_is_unreachable(monkeypatch):
 @pytest.mark.slow
 def test_a_node_does_not_wait_for_a_lighthouse_of_an_earlier_release(tmp_path, monkeypatch):
     monkeypatch.setattr("tests.lighthouse.running.REPOSITORY", unpack(WITHOUT_NODE_CHECKS, tmp_path))
-    monkeypatch.setattr("procguard.agent.checks.job_link.FAILED_TIMEOUT_S", 120.0)
+    monkeypatch.setattr("procguard.agent.checks.node.FAILED_TIMEOUT_S", 120.0)
     with Lighthouse("--port=0") as lighthouse:
         checks, began_at = node(lighthouse.listening().port, nodes=1), time.monotonic()
         assert checks.before_round(has_failed=True) == ""

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from procguard.agent.command_line import devices
+from procguard.agent.workers import devices
 from procguard.errors import UsageError
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from procguard.agent.command_line.options import parse, parser
-from procguard.agent.files.logs import Std
+from procguard.agent.workers.logs import Std
 from procguard.errors import UsageError
 
 

@@ -17,9 +17,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from procguard.agent.hook import exceptions, waits
-from procguard.agent.hook.flight_recorder import FlightRecorder
-from procguard.agent.hook.inspector import Inspector
+from procguard.hook import exceptions, waits
+from procguard.hook.flight_recorder import FlightRecorder
+from procguard.hook.inspector import Inspector
 from procguard.system.stacks import parse_dump
 from tests.harness.process import REPOSITORY
 
@@ -282,7 +282,7 @@ def work():
     threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
     signal.raise_signal(signal.SIGRTMIN + 10)
 if __name__ == "__main__":
-    from procguard.agent.hook.inspector import Inspector
+    from procguard.hook.inspector import Inspector
     Inspector("dump").install()
     multiprocessing.get_context(sys.argv[1]).Process(target=work).start()
 """

@@ -14,7 +14,7 @@ import re
 
 from msgspec.structs import replace
 
-from procguard.agent.diagnosis.evidence import (
+from procguard.agent.hangs.evidence import (
     Call,
     CaughtException,
     Frame,
@@ -26,9 +26,9 @@ from procguard.agent.diagnosis.evidence import (
     decode,
     encode,
 )
-from procguard.agent.diagnosis.probe import parse
-from procguard.agent.diagnosis.root_cause import diagnose
-from procguard.agent.diagnosis.wording import describe_ranks
+from procguard.agent.hangs.probe import parse
+from procguard.agent.hangs.root_cause import diagnose
+from procguard.agent.hangs.wording import describe_ranks
 from procguard.wire.messages import DATA_BYTES_MAX
 
 TORCH = "/venv/site-packages/torch/distributed/distributed_c10d.py"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.files.error_files import read_error, record
+from procguard.agent.workers.error_files import read_error, record
 
 
 def test_the_record_decorator_writes_an_error_file_with_the_exception_message_and_traceback(

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.files.logs import DefaultLogsSpecs, create_run_directory
-from procguard.agent.files.run_record import RunDirectory, RunRecord, abandoned_runs
+from procguard.agent.workers.logs import DefaultLogsSpecs, create_run_directory
+from procguard.agent.workers.run_record import RunDirectory, RunRecord, abandoned_runs
 from procguard.client.rendezvous.rounds import Node, Round
 
 ROUND = Round(3, 1, 0, (Node("a", "127.0.0.1", 4),), "127.0.0.1", 29500)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.files.tee import LINE_BYTES_MAX, Sink, Tee
+from procguard.agent.workers.output import LINE_BYTES_MAX, Sink, Tee
 from tests.harness.waiting import DEADLINE_S
 
 MORE_THAN_A_PIPE_HOLDS = b"x" * (1 << 18) + b"\n"

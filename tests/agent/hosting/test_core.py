@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from procguard.agent.hosting.core import (
+from procguard.agent.discovery.hosting import (
     CONFLICT_S,
     LAPSED_S,
     NEWCOMER_DELAY_S,
@@ -23,17 +23,17 @@ from procguard.env import Address
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
-from procguard.wire.roster_messages import LeaseUpdate, RosterAnswer
 
 TICK_S, EPOCH = 0.125, 1000
 HOME, OWN, THIRD = Address("home", 29510), Address("own", 29510), Address("third", 29510)
 RECORD = LeaseRecord(10, "holder", "home", str(HOME), "launch", "home", EPOCH, is_shared=True)
 MOVED = replace(RECORD, holder="third", host="third", address=str(THIRD))
-ANSWER = RosterAnswer(
+ANSWER = NodeListAnswer(
     EPOCH, "holder", "launch", lease_number=10, rank=1, grant=Incarnation(EPOCH, 2), present=2
 )
-OWN_ANSWER = RosterAnswer(5, "me", "launch", rank=0, present=1)
+OWN_ANSWER = NodeListAnswer(5, "me", "launch", rank=0, present=1)
 FINISHED = OutcomeView(JobOutcome.FINISHED, 9, is_final=True)
 
 
@@ -95,11 +95,11 @@ def follower(record=RECORD, **settings):
 
 
 def node_0(record):
-    return Launcher(record, {HOME: OWN_ANSWER}, rank=0, is_home=True)
+    return Launcher(record, {HOME: OWN_ANSWER}, rank=0, hosts_fixed_address=True)
 
 
 def newcomer(record, answers):
-    return Launcher(record, answers, home=None, rank=None)
+    return Launcher(record, answers, fixed_address=None, rank=None)
 
 
 # --- contention
@@ -238,7 +238,7 @@ def test_a_replaced_node_0_does_not_train_on_its_own_lighthouse_because_its_disk
     assert not launcher.run(60.0).may_train
 
 
-def test_an_unusable_directory_only_delays_a_job_with_a_home_address():
+def test_an_unusable_directory_only_delays_a_job_with_a_fixed_address():
     launcher = node_0(None)
     launcher.storage = "fails"
     assert not launcher.run(1.0).may_train
@@ -247,13 +247,15 @@ def test_an_unusable_directory_only_delays_a_job_with_a_home_address():
 
 
 @pytest.mark.parametrize(("present", "has_joined"), [(1, False), (2, True)])
-def test_a_job_without_a_home_address_starts_only_if_most_nodes_share_the_directory(present, has_joined):
+def test_a_job_without_a_fixed_address_starts_only_if_most_nodes_share_the_directory(present, has_joined):
     launcher = newcomer(None, {OWN: OWN_ANSWER._replace(present=present)}).run(2.0)
     assert launcher.all(StartLighthouse) == [StartLighthouse(0)] and launcher.state.has_joined is has_joined
 
 
 def test_a_node_that_stays_alone_times_out_with_a_hint_about_the_file_system():
-    error = Launcher(None, {OWN: OWN_ANSWER}, home=None, rank=None, timeout_s=5.0).run(6.0).state.error
+    error = (
+        Launcher(None, {OWN: OWN_ANSWER}, fixed_address=None, rank=None, timeout_s=5.0).run(6.0).state.error
+    )
     assert isinstance(error, LighthouseUnreachable) and "file system that all nodes share" in str(error)
 
 
@@ -263,7 +265,7 @@ def test_a_newcomer_lets_the_jobs_own_launchers_contend_first():
     assert launcher.run(1.0).has_contended and launcher.record.job == RECORD.job
 
 
-# --- seats and conflicts
+# --- ranks and conflicts
 
 
 def test_a_launcher_whose_seat_was_given_away_becomes_a_spare():
@@ -274,15 +276,17 @@ def test_a_launcher_whose_seat_was_given_away_becomes_a_spare():
 
 
 @pytest.mark.parametrize(
-    ("record", "answer", "home", "text"),
+    ("record", "answer", "fixed_address", "text"),
     [
         (None, ANSWER._replace(launch="other"), HOME, "belongs to another job"),
         (None, ANSWER._replace(rank=None, problem="node rank 1 is already used"), HOME, "unique --node-rank"),
         (replace(RECORD, launch="other"), ANSWER._replace(launch="other"), None, "in use by another job"),
     ],
 )
-def test_a_conflict_is_an_error_once_the_other_party_has_had_time_to_exit(record, answer, home, text):
-    launcher = Launcher(record, {HOME: answer}, home=home)
+def test_a_conflict_is_an_error_once_the_other_party_has_had_time_to_exit(
+    record, answer, fixed_address, text
+):
+    launcher = Launcher(record, {HOME: answer}, fixed_address=fixed_address)
     assert (
         launcher.run((OUTCOME_RECORDED_S if record else CONFLICT_S) - 1, is_renewed=bool(record)).state.error
         is None

@@ -1,70 +1,22 @@
 """When the launcher starts and stops replicas, and which exit code it returns, tested in virtual time.
 
 The launcher is the ``procguard-run --replicas`` process on a node. It starts one agent (a torchrun-like
-process) for each data-parallel replica, and the agent runs that replica's workers. The lighthouse is the
+thread) for each data-parallel replica, and the agent runs that replica's workers. The lighthouse is the
 server that coordinates the replicas, as in torchft. A replica is evicted when the lighthouse marks it as
 failed, although its processes may still be running. The job is finished once a replica completes training.
 
-The tests connect the launcher's state machine to the lighthouse's, without real processes.
+The tests connect the launcher's state machine to the lighthouse's, without real processes. Longer
+sequences are in ``tests/agent/scenarios``.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from procguard.agent.replicas.core import AgentStatus, Exit, Log, Settings, StartAgent, StopAgent, Supervision
-from procguard.lighthouse.events import SendMessage
+from procguard.agent.node.machine import AgentStatus, StartAgent, StopAgent
 from procguard.wire.messages import LeaveReason
-from procguard.wire.outcome_messages import Departure, LaunchStatus
+from tests.agent.replicas.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
-from tests.lighthouse.trainer import JOB
-
-
-class Launcher:
-    """The launcher's state machine, connected to a simulated job. It records the actions that it requests."""
-
-    def __init__(self, job, groups="ab", launch="first", **settings):
-        self.job, self.effects, self.exit_code, self.is_connected = job, [], None, True
-        self.core = Supervision(Settings(JOB, launch, 2, groups, **settings), job.now)
-
-    def step(self):
-        if self.exit_code is not None:
-            return
-        for effect in self.job.send(b"launcher", self.core.report()) if self.is_connected else ():
-            if isinstance(effect, SendMessage) and isinstance(effect.message, LaunchStatus):
-                self.core.receive(effect.message, self.job.now)
-        for effect in self.core.step(self.job.now):
-            self.effects.append(effect)
-            if isinstance(effect, Exit):
-                self.exit_code = effect.code
-
-    def agent_exits(self, group, code=0, *, has_final_result=True, reason=None, step=None):
-        departure = Departure(group, reason, step, "#0") if reason else None
-        self.core.observe(group, AgentStatus(1, step, has_final_result, departure))
-        self.core.agent_exited(group, code, "it exited")
-
-    def count(self, effect):
-        return self.effects.count(effect)
-
-    @property
-    def console(self):
-        return "\n".join(effect.text for effect in self.effects if isinstance(effect, Log))
-
-
-def run(*launchers, seconds=1.0):
-    for _ in range(int(seconds * 4)):
-        for launcher in launchers:
-            launcher.step()
-        launchers[0].job.advance(0.25)
-
-
-def start_training(*launchers, launch_ids=("first", "first")):
-    job = launchers[0].job
-    run(*launchers)
-    for name, launch in zip("ab", launch_ids, strict=True):
-        job.start(name, launch=launch)
-    job.train("a", "b", until=40)
-    run(*launchers)
 
 
 @pytest.fixture
@@ -78,19 +30,6 @@ def launcher(job):
     launcher = Launcher(job)
     start_training(launcher)
     return launcher
-
-
-def two_nodes(job, ids=("first", "other")):
-    return [
-        Launcher(job, group, launch, nodes=2, node_rank=rank, has_per_node_launch_id=True)
-        for rank, (group, launch) in enumerate(zip("ab", ids, strict=True))
-    ]
-
-
-def leave_and_exit(launcher, group, reason=LeaveReason.FINISHED, code=0):
-    if launcher.is_connected:
-        launcher.job.finish(group, reason)
-    launcher.agent_exits(group, code, reason=reason, step=launcher.job.trainer(group).step)
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
@@ -133,29 +72,6 @@ def test_stopping_one_replica_gracefully_does_not_end_the_job_while_the_other_re
     assert launcher.exit_code == 0
 
 
-def test_the_job_fails_if_one_replica_finishes_early_and_its_peer_trains_further_and_then_fails(
-    job, launcher
-):
-    leave_and_exit(launcher, "a")
-    job.train("b", start=40, until=50)
-    job.kill("b")
-    launcher.agent_exits("b", 7)
-    run(launcher)
-    assert launcher.exit_code == 7
-
-
-def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, launcher):
-    job.silence("b")
-    run(launcher, seconds=2)
-    job.train("a", start=40, until=100)
-    leave_and_exit(launcher, "a")
-    run(launcher, seconds=40)
-    assert [launcher.count(StopAgent("b", force)) for force in (False, True)] == [1, 1]
-    launcher.agent_exits("b", -9, has_final_result=False)
-    run(launcher)
-    assert (launcher.exit_code, launcher.count(StartAgent("b"))) == (0, 1)
-
-
 @pytest.mark.parametrize("is_evicted", [True, False])
 def test_a_replica_that_reached_the_last_step_is_not_stopped_after_its_peer_finishes(
     job, launcher, is_evicted
@@ -168,19 +84,6 @@ def test_a_replica_that_reached_the_last_step_is_not_stopped_after_its_peer_fini
     assert (launcher.exit_code, launcher.count(StopAgent("b"))) == (None, 0)
 
 
-def test_a_replica_stopped_because_its_peer_finished_is_restarted_if_the_peer_trains_again(job, launcher):
-    """A script may run several training phases in a row."""
-    job.kill("b")
-    job.finish("a")
-    run(launcher)
-    launcher.agent_exits("b", 129, has_final_result=False)
-    run(launcher)
-    assert (launcher.count(StopAgent("b")), launcher.count(StartAgent("b"))) == (1, 1)
-    job.start("a")
-    run(launcher)
-    assert launcher.count(StartAgent("b")) == 2
-
-
 @pytest.mark.parametrize("code", [-9, 1, 143, 200])
 @pytest.mark.parametrize(
     ("reset_on_progress", "step", "expected_starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
@@ -189,25 +92,13 @@ def test_an_agent_that_crashes_is_restarted_up_to_the_restart_limit(
     job, code, reset_on_progress, step, expected_starts
 ):
     """With ``reset_on_progress``, the restart count is reset whenever the agent has reported a step."""
-    launcher = Launcher(job, "a", reset_on_progress=reset_on_progress)
+    launcher = Launcher(job, "a", resets_restarts=reset_on_progress)
     for _ in range(10):
         run(launcher)
         if launcher.exit_code is None:
             launcher.agent_exits("a", code, has_final_result=False, step=step)
     run(launcher)
     assert launcher.count(StartAgent("a")) == expected_starts
-
-
-def test_steps_lost_in_a_rollback_are_logged_immediately_and_again_when_the_job_ends(job, launcher):
-    job.kill("a", "b")
-    job.start("a", "b", attempt=1)
-    job.train("a", "b", start=10, until=100)
-    run(launcher)
-    assert launcher.console.count("lost 30 steps") == 1
-    for group in "ab":
-        leave_and_exit(launcher, group)
-    run(launcher)
-    assert (launcher.exit_code, launcher.console.count("lost 30 steps")) == (0, 2)
 
 
 def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finished(job, launcher):
@@ -282,19 +173,6 @@ def test_a_finished_node_waits_out_a_lighthouse_outage_to_report_that_the_job_fi
     assert (nodes[0].exit_code, job.outcome.is_final) == (0, True)
 
 
-def test_a_node_keeps_waiting_for_the_result_of_a_finished_replica_on_an_unresponsive_node(job):
-    """The other node's launcher sends no updates for 100 s. Then it reports success, and both exit with 0."""
-    nodes = two_nodes(job)
-    start_training(*nodes, launch_ids=("first", "other"))
-    job.kill("b")
-    job.finish("a")
-    nodes[1].agent_exits("b", 93)
-    run(nodes[1], seconds=100)
-    nodes[0].agent_exits("a", reason=LeaveReason.FINISHED, step=40)
-    run(*nodes, seconds=2)
-    assert [node.exit_code for node in nodes] == [0, 0]
-
-
 def test_a_replica_that_restarted_from_step_0_is_stopped_when_its_evicted_peer_finishes_the_job(
     job, launcher
 ):
@@ -323,17 +201,6 @@ def test_a_node_relaunched_after_it_finished_the_job_stops_its_new_replica_and_e
     assert replacement.exit_code == 0
 
 
-def test_the_launcher_waits_about_10_minutes_for_an_evicted_replica_at_the_last_step_then_stops_it(
-    job, launcher
-):
-    """Its peer has finished. The launcher logs once that it is waiting."""
-    job.silence("b")
-    leave_and_exit(launcher, "a")
-    run(launcher, seconds=620)
-    assert launcher.console.count("Waiting for replicas to exit: b") == 1
-    assert launcher.count(StopAgent("b")) == 1
-
-
 def test_a_stopped_job_resumes_training_when_it_is_launched_again_with_the_same_launch_id(job, launcher):
     """The launch ID identifies one launch of a job, but a job that the scheduler requeues keeps it."""
     for group in "ab":
@@ -356,20 +223,11 @@ def test_after_sigterm_the_job_counts_as_stopped_even_if_the_replicas_leave_with
     assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
 
 
-def test_after_sigterm_to_one_of_two_nodes_its_launcher_logs_that_only_this_node_was_stopped(job):
-    nodes = two_nodes(job)
-    start_training(*nodes, launch_ids=("first", "other"))
-    nodes[1].core.signaled(15)
-    leave_and_exit(nodes[1], "b", LeaveReason.STOPPED, code=143)
-    run(*nodes)
-    assert "This node was stopped on request" in nodes[1].console
-
-
 @pytest.mark.parametrize(
     ("has_one_writer", "failing", "expected"), [(True, "a", 1), (True, "b", 0), (False, "a", 0)]
 )
 def test_a_job_fails_if_its_only_writer_fails_after_training(job, has_one_writer, failing, expected):
-    start_training(launcher := Launcher(job, has_one_writer=has_one_writer))
+    start_training(launcher := Launcher(job, auto_prepare=has_one_writer))
     for group in "ab":
         leave_and_exit(launcher, group, code=5 * (group == failing))
     run(launcher)

@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.command_line import devices
+from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.options import parse
-from procguard.agent.replicas.job import group_config, group_environment, parse_job
-from procguard.agent.replicas.layout import GroupPlacement, place_groups
+from procguard.agent.node.group_thread import group_plan, group_variables
+from procguard.agent.plan import GroupPlacement, place_groups
+from procguard.agent.workers import devices
 from procguard.env import Address
 from procguard.errors import UsageError
 
 LIGHTHOUSE = Address("head", 29510)
 SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
-
-
-def job_of(line, environment):
-    return parse_job(line, (line.script, *line.arguments), environment)
 
 
 def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
@@ -53,7 +50,7 @@ def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
 def test_invalid_option_combinations_with_replicas_raise_a_usage_error(options, monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("0123"))
     with pytest.raises(UsageError):
-        job_of(parse([*options.split(), "train.py"], {}), {})
+        build_plan(parse([*options.split(), __file__], {}), {})
 
 
 def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeypatch):
@@ -72,9 +69,9 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
         ],
         {},
     )
-    job = job_of(line, {})
-    assert group_environment(job, job.placements[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
-    group = group_config(job, job.placements[1], LIGHTHOUSE)
+    job = build_plan(line, {})
+    assert group_variables(job, job.placements[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
+    group = group_plan(job, job.placements[1], LIGHTHOUSE)
     assert (group.nproc_per_node, group.max_restarts, group.logs_specs.redirects) == (2, 3, 3)
 
 
@@ -94,25 +91,27 @@ def test_without_nvml_cuda_visible_devices_is_split_among_the_groups_if_it_lists
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
     monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
     environment = {"CUDA_VISIBLE_DEVICES": visible_devices}
-    job = job_of(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
-    groups = [group_environment(job, placement, LIGHTHOUSE, environment) for placement in job.placements]
-    assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)
+    job = build_plan(parse(["--replicas=2", f"--nproc-per-node={workers}", __file__], {}), environment)
+    groups = [group_variables(job, placement, LIGHTHOUSE, environment) for placement in job.placements]
+    assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.nproc_per_node) == (expected, 2)
 
 
 def test_under_slurm_the_task_id_determines_the_group_and_the_node_rank_within_it():
-    line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
-    job = job_of(line, SLURM)
-    assert (job.job_id, job.external_lighthouse, job.placements[0][:3]) == (
+    line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", __file__], SLURM)
+    job = build_plan(line, SLURM)
+    assert (job.run_id, job.external_lighthouse, job.placements[0][:3]) == (
         "slurm-9.0",
         LIGHTHOUSE,
         (1, 2, 1),
     )
-    assert group_config(job, job.placements[0], LIGHTHOUSE).forward_signals == "USR1"
+    assert group_plan(job, job.placements[0], LIGHTHOUSE).forward_signals == "USR1"
 
 
 def test_training_progress_resets_the_restart_count_only_if_max_restarts_is_not_given():
-    jobs = [job_of(parse(["--replicas=2", *more, "train.py"], {}), {}) for more in ([], ["--max-restarts=3"])]
-    assert [(job.max_restarts, job.reset_on_progress) for job in jobs] == [(3, True), (3, False)]
+    jobs = [
+        build_plan(parse(["--replicas=2", *more, __file__], {}), {}) for more in ([], ["--max-restarts=3"])
+    ]
+    assert [(job.max_restarts, job.resets_restarts) for job in jobs] == [(3, True), (3, False)]
 
 
 def test_the_quorum_timeout_is_passed_to_each_agent_as_its_rendezvous_connect_timeout():
@@ -122,10 +121,10 @@ def test_the_quorum_timeout_is_passed_to_each_agent_as_its_rendezvous_connect_ti
         "--from-slurm",
         "--rdzv-endpoint=head",
         "--rdzv-conf=join_timeout=7",
-        "train.py",
+        __file__,
     ]
     environment = SLURM | {"PROCGUARD_QUORUM_TIMEOUT_SEC": "900"}
     line = parse(options, environment)
-    job = job_of(line, environment)
-    conf = group_config(job, job.placements[0], LIGHTHOUSE).rdzv_configs
+    job = build_plan(line, environment)
+    conf = group_plan(job, job.placements[0], LIGHTHOUSE).rdzv_configs
     assert {key: float(value) for key, value in conf.items()} == {"connect_timeout": 900, "join_timeout": 7}

@@ -75,7 +75,7 @@ def test_only_the_failed_group_restarts_and_no_group_restarts_after_one_has_fini
 FAULTY_LAUNCHER = """\
 import os
 from procguard.agent.command_line.cli import main
-from procguard.agent.worker_monitor import WorkerMonitor
+from procguard.agent.group.monitor import WorkerMonitor
 
 def check(self, original=WorkerMonitor.check, **options):
     if os.path.exists("bug") and "replica1" in self._events._common["run_id"]:

@@ -9,9 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from procguard.agent.warm import shared_imports
-from procguard.agent.warm.plan import SeatImports
-from procguard.agent.warm.shared_imports import SharedImports
+from procguard.agent.workers import shared_imports
+from procguard.agent.workers.preload_plan import NodeImports
+from procguard.agent.workers.shared_imports import SharedImports
 from procguard.lighthouse.lease import LEASE_DIRECTORY, read_lease
 from tests.guard.processes import lives
 from tests.harness.ports import reserve_ports
@@ -103,7 +103,7 @@ def test_only_intact_and_private_imports_of_a_running_node_of_this_job_are_used(
         def is_read():
             for name in names:
                 os.utime(place / f"imports-{name}", ns=(0, time.time_ns()))
-            return names[-1] in reader.seats
+            return names[-1] in reader.nodes
 
         until(is_read, "the file is read")
 
@@ -112,14 +112,14 @@ def test_only_intact_and_private_imports_of_a_running_node_of_this_job_are_used(
         (place / "imports-last").write_text(json.dumps(good))
         (place / "imports-last").chmod(0o600)
         touch_until_read("last")
-        assert ("tested" in reader.seats) == (defect is None)
+        assert ("tested" in reader.nodes) == (defect is None)
 
 
 def test_published_imports_are_private_and_removed_at_exit(tmp_path, monkeypatch):
     monkeypatch.setattr(shared_imports, "POLL_S", 0.01)
     (place := tmp_path / LEASE_DIRECTORY).mkdir()
     with closing(SharedImports(tmp_path, "job")) as shared:
-        shared.publish("seat", SeatImports([], [{"TOKEN": "secret"}], [], [], {}))
+        shared.publish("seat", NodeImports([], [{"TOKEN": "secret"}], [], [], {}))
         until((place / "imports-seat").exists, "the file")
         assert (place / "imports-seat").stat().st_mode & 0o777 == 0o600
         assert read_lease(tmp_path) is None

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from procguard.agent.command_line.options import parse
-from procguard.agent.warm.plan import Plan
+from procguard.agent.workers.preload_plan import Plan
 from procguard.errors import UsageError
 from tests.guard.processes import lives
 from tests.harness.process import REPOSITORY

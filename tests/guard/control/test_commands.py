@@ -21,14 +21,14 @@ from procguard.guard.control.commands import GuardCommands
 from procguard.guard.control.protocol import Request, result_line
 from procguard.guard.control.snapshot import GuardState, GuardStatus, LastExit
 from procguard.guard.event_log import EventLog
+from procguard.guard.monitoring.reports import FailureReports
+from procguard.guard.monitoring.watched_worker import WorkerUsage
 from procguard.guard.recovery.plan import Journal, Step
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.guard.recovery.tasks import Task
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import Exit, ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus
-from procguard.process.health.reports import FailureReports
-from procguard.process.health.watched_worker import WorkerUsage
 from procguard.process.restart_policy import RestartHistory
 from tests.guard.test_guard_parts import guard_with
 

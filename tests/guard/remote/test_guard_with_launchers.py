@@ -17,9 +17,7 @@ from procguard import ProcGuard
 from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.control.client import ControlClient
 from procguard.guard.remote.launchers import Launchers
-from procguard.process.exits import ExitKind, StopReason, WorkerState
-from procguard.process.health.events import HealthStatus
-from procguard.process.remote_messages import (
+from procguard.guard.remote.messages import (
     CommandResult,
     CommandVerb,
     EventKind,
@@ -30,6 +28,8 @@ from procguard.process.remote_messages import (
     RemoteEvent,
     WorkerReport,
 )
+from procguard.process.exits import ExitKind, StopReason, WorkerState
+from procguard.process.health.events import HealthStatus
 from tests.harness.waiting import until
 
 CONFIG = """

@@ -12,6 +12,17 @@ from typing import Any
 import pytest
 
 from procguard.errors import Conflict, NotRegistered
+from procguard.guard.remote.messages import (
+    CommandResult,
+    CommandVerb,
+    EventKind,
+    ExitReport,
+    Heartbeat,
+    Registration,
+    RemoteCommand,
+    RemoteEvent,
+    WorkerReport,
+)
 from procguard.guard.remote.session import (
     CommandDone,
     HealthChanged,
@@ -23,17 +34,6 @@ from procguard.guard.remote.session import (
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import Exit, ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus
-from procguard.process.remote_messages import (
-    CommandResult,
-    CommandVerb,
-    EventKind,
-    ExitReport,
-    Heartbeat,
-    Registration,
-    RemoteCommand,
-    RemoteEvent,
-    WorkerReport,
-)
 
 TIMEOUT_S = 10.0
 LAUNCHER, OTHER = "a" * 32, "b" * 32

@@ -320,7 +320,7 @@ class TestEnding:
         nodes = two_of_two()
         nodes.report("a", end=RunEnd.FAILED, end_reason="a gave up")
         nodes.report("b", end=RunEnd.SUCCEEDED, end_reason="too late")
-        assert nodes.status("b")[-3:-1] == (RunEnd.FAILED, "a gave up")
+        assert (nodes.status("b").end, nodes.status("b").end_reason) == (RunEnd.FAILED, "a gave up")
 
     def test_a_run_id_can_be_reused_once_all_its_nodes_are_gone(self) -> None:
         nodes = two_of_two()

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from procguard.process.health import failure_delivery as module
+from procguard.guard.monitoring import failure_delivery as module
+from procguard.guard.monitoring.failure_delivery import FailureDelivery, FailureDetails
+from procguard.guard.monitoring.reports import FailureReports
 from procguard.process.health.events import Cause, Failed, HealthStatus
-from procguard.process.health.failure_delivery import FailureDelivery, FailureDetails
-from procguard.process.health.reports import FailureReports
 from tests.harness.waiting import DEADLINE_S, until
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 
+from procguard.guard.monitoring.rules import HealthTable
 from procguard.process.health.events import (
     Failed,
     Heartbeat,
@@ -15,7 +16,6 @@ from procguard.process.health.events import (
     Started,
     TimeoutExtended,
 )
-from procguard.process.health.rules import HealthTable
 from procguard.system.deadlines import STALE_MAX
 
 RULES = Rules(idle_fails=False)

@@ -25,11 +25,11 @@ import pytest
 from procguard.client.stack_dumps import STACK_SIGNAL
 from procguard.config.worker import WorkerConfig
 from procguard.errors import ProcGuardError, UsageError
+from procguard.guard.monitoring import monitor as monitor_module
+from procguard.guard.monitoring.monitor import HealthStatus, ProcessMonitor
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerStatus
 from procguard.process.exits import Exit, ExitKind, WorkerState
-from procguard.process.health import monitor as monitor_module
 from procguard.process.health import stacks
-from procguard.process.health.monitor import HealthStatus, ProcessMonitor
 from tests.guard.programs import NOTIFY, WAIT, process
 from tests.harness.waiting import DEADLINE_S, until
 

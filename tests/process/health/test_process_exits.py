@@ -7,10 +7,10 @@ import signal
 
 import pytest
 
+from procguard.guard.monitoring.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
 from procguard.process.events import WorkerEnded, WorkerStarted, WorkerUnkillable
 from procguard.process.exits import Exit, ExitKind, not_started
 from procguard.process.health.events import Ended
-from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
 from procguard.process.health.process_tree import descendants
 from procguard.system.kernel_calls import pidfd_open
 from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter_of

@@ -10,7 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-from procguard.process.health.monitor_settings import PHYSICAL_MEMORY_BYTES
+from procguard.guard.monitoring.monitor_settings import PHYSICAL_MEMORY_BYTES
 from procguard.process.health.process_tree import ProcessTree, descendants, owner_of
 from tests.guard.programs import SPIN, WAIT, no_descriptor_left, process, state_letter_of
 from tests.harness.waiting import until

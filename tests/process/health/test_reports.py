@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.process.health.reports import FailureReports, host_load_and_memory
+from procguard.guard.monitoring.reports import FailureReports, host_load_and_memory
 
 
 def test_report_is_written_to_a_timestamped_json_file_that_only_its_owner_can_read(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from procguard.guard.monitoring.rules import WorkerHealth
 from procguard.process.health.events import (
     Cause,
     CheckUrl,
@@ -40,7 +41,6 @@ from procguard.process.health.events import (
     Usage,
     WatchdogTriggered,
 )
-from procguard.process.health.rules import WorkerHealth
 from procguard.wire.progress_messages import Report
 
 MIB = 1 << 20

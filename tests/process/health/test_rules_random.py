@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from procguard.guard.monitoring.rules import WorkerHealth
 from procguard.process.health.events import (
     Cause,
     CheckUrl,
@@ -34,7 +35,6 @@ from procguard.process.health.events import (
     Usage,
     WatchdogTriggered,
 )
-from procguard.process.health.rules import WorkerHealth
 
 STEPS = 400
 STARTS_AND_ENDS: list[Callable[[random.Random], Event]] = [

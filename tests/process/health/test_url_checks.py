@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from procguard.errors import UsageError
-from procguard.process.health.active_checks import UrlCheck
+from procguard.guard.monitoring.active_checks import UrlCheck
+from procguard.guard.monitoring.url_checks import UrlChecks, check_health, parse_health_url
 from procguard.process.health.events import UrlCheckDone, UrlCheckRule, UrlCheckStarted
-from procguard.process.health.url_checks import UrlChecks, check_health, parse_health_url
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
@@ -224,7 +224,7 @@ def test_check_for_which_no_thread_can_be_started_is_not_counted_as_a_worker_fai
         first = check.next(0.0)
         assert first is not None
         with monkeypatch.context() as patched:
-            patched.setattr("procguard.process.health.url_checks.threading.Thread", NoThread)
+            patched.setattr("procguard.guard.monitoring.url_checks.threading.Thread", NoThread)
             checks.start("w", first, url, 30.0)
         assert events.answered["w"] == UrlCheckDone(first, False, "could not start a health check thread")
         assert check.done(events.answered["w"], count_failure=True) is None
@@ -253,7 +253,7 @@ def test_check_waits_for_an_existing_thread_if_no_new_thread_can_start(
         checks.start("a", 1, url, 30.0)
         until(lambda: events.begun == ["a"])
         with monkeypatch.context() as patched:
-            patched.setattr("procguard.process.health.url_checks.threading.Thread", NoThread)
+            patched.setattr("procguard.guard.monitoring.url_checks.threading.Thread", NoThread)
             checks.start("b", 2, url, 30.0)
         assert events.answered == {}
         free.set()

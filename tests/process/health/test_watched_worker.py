@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from procguard.config.worker import WorkerConfig
+from procguard.guard.monitoring.watched_worker import WatchedWorker
 from procguard.process.health.events import Usage
-from procguard.process.health.watched_worker import WatchedWorker
 
 
 class Process:

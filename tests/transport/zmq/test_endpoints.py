@@ -24,9 +24,10 @@ import zmq
 
 from procguard.errors import UsageError
 from procguard.transport.base import Frame, HandshakeFailed, Inbound, OneWayFrame, Subscribed, Unsubscribed
-from procguard.transport.zmq import endpoints, sockets
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+from procguard.transport.zmq import member_transport, sockets
 from procguard.transport.zmq.handshakes import HandshakeTracker
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.transport.zmq.notice_sockets import SOCKETS_COUNT
 from procguard.transport.zmq.sockets import SUBSCRIPTION_BYTES_MAX, WAIT_S_MAX, milliseconds
 from procguard.wire.messages import FRAME_BYTES_MAX
@@ -236,7 +237,7 @@ def test_members_keep_reconnecting_over_ipv4_once_the_lighthouse_has_replied_ove
 def test_a_new_member_tries_ipv6_first_if_the_lighthouse_previously_replied_over_ipv6(
     lighthouse, monkeypatch
 ):
-    monkeypatch.setitem(endpoints.answered_over_ipv6, ("localhost", lighthouse.port), True)
+    monkeypatch.setitem(member_transport.answered_over_ipv6, ("localhost", lighthouse.port), True)
     with closing(ZmqMemberTransport("localhost", lighthouse.port)) as member:
         assert member._dealer.get(zmq.IPV6) == 1
 
@@ -261,7 +262,7 @@ def test_reconnect_keeps_the_old_connection_until_a_file_descriptor_is_available
 
     peer = introduce(lighthouse, member)
     with monkeypatch.context() as patch:
-        patch.setattr(endpoints, "open_socket", raise_too_many_open_files)
+        patch.setattr(member_transport, "open_socket", raise_too_many_open_files)
         member.reconnect()
         member.listen(lighthouse.notice_port, [b"topic"])
         assert introduce(lighthouse, member) == peer
@@ -276,7 +277,8 @@ def test_a_member_out_of_file_descriptors_does_not_crash_while_the_lighthouse_is
     script = """
         import os, resource, zmq
         from contextlib import suppress
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+        from procguard.transport.zmq.member_transport import ZmqMemberTransport
         lighthouse = ZmqLighthouseTransport("127.0.0.1", 0)
         member = ZmqMemberTransport("127.0.0.1", lighthouse.port)
         monitor = member._dealer.get_monitor_socket(zmq.EVENT_CONNECT_RETRIED)
@@ -475,7 +477,7 @@ def test_sending_one_large_reply_to_many_peers_does_not_copy_it_for_each_peer():
         f"""
         import resource, socket
         from pathlib import Path
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 
         def mebibytes():
             return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() >> 20
@@ -600,7 +602,8 @@ def test_closing_or_garbage_collecting_a_transport_in_a_forked_child_does_not_af
     output = run(
         """
         import os, sys, warnings
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+        from procguard.transport.zmq.member_transport import ZmqMemberTransport
         lighthouse = ZmqLighthouseTransport("127.0.0.1", 0)
         member = ZmqMemberTransport("127.0.0.1", lighthouse.port)
         member.listen(lighthouse.notice_port, [b"t"])
@@ -631,7 +634,8 @@ def test_a_forked_child_does_not_keep_the_parents_tcp_sockets_open():
     output = run(
         """
         import os, socket, stat
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+        from procguard.transport.zmq.member_transport import ZmqMemberTransport
         lighthouse = ZmqLighthouseTransport("127.0.0.1", 0)
         member = ZmqMemberTransport("127.0.0.1", lighthouse.port)
         member.listen(lighthouse.notice_port, [b"t"])
@@ -659,7 +663,8 @@ def test_a_process_exits_even_if_its_transports_are_not_closed():
     run(
         """
         import warnings
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+        from procguard.transport.zmq.member_transport import ZmqMemberTransport
         warnings.simplefilter("ignore", ResourceWarning)
         lighthouse = ZmqLighthouseTransport("127.0.0.1", 0)
         nobody = ZmqMemberTransport("127.0.0.1", 1)
@@ -686,7 +691,7 @@ def test_the_lighthouse_transport_raises_its_soft_limit_of_open_files():
     output = run(
         """
         import resource
-        from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
+        from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (100, hard))
         ZmqLighthouseTransport("127.0.0.1", 0).close()
@@ -703,10 +708,10 @@ def test_the_lighthouse_reports_low_file_descriptors_once_per_shortage():
         """
         import os, resource
         from procguard.transport.base import DescriptorsLow
-        from procguard.transport.zmq import endpoints
+        from procguard.transport.zmq import lighthouse_transport
         resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
-        endpoints.FD_CHECK_INTERVAL_S = 0.0
-        lighthouse = endpoints.ZmqLighthouseTransport("127.0.0.1", 0)
+        lighthouse_transport.FD_CHECK_INTERVAL_S = 0.0
+        lighthouse = lighthouse_transport.ZmqLighthouseTransport("127.0.0.1", 0)
         def told():
             return [tuple(at) for at in lighthouse.drain(9) if isinstance(at, DescriptorsLow)]
         print(told())
@@ -730,14 +735,14 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
     output = run(
         """
         import sys
-        import procguard.transport.zmq.endpoints
+        import procguard.transport.zmq.member_transport
         ours = {name for name in sys.modules if name.startswith("procguard.")}
         print(sorted(ours))
         print(sorted({"asyncio", "psutil", "numpy", "zmq.asyncio"} & set(sys.modules)))
         """
     )
     ours, heavy = output.splitlines()
-    parts = ("after_fork", "authenticator", "endpoints", "handshakes", "keys", "notice_sockets", "sockets")
+    parts = ("after_fork", "handshakes", "keys", "member_transport", "sockets")
     transport = (
         "transport",
         "transport.address_file",
@@ -745,7 +750,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
         "transport.zmq",
         *(f"transport.zmq.{part}" for part in parts),
     )
-    helpers = ("after_fork", "open_files", "progress", "signals", "wakeup")
+    helpers = ("after_fork", "progress", "signals")
     system = ("system", *(f"system.{part}" for part in helpers))
     wire = [
         f"wire.{part}"
@@ -755,10 +760,14 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
             "feed_messages",
             "legacy",
             "messages",
+            "messages.fields",
+            "messages.membership",
+            "messages.notices",
+            "messages.quorum",
+            "node_list_messages",
             "outcome_messages",
             "protocol",
             "rendezvous_messages",
-            "roster_messages",
             "snapshot_messages",
         )
     ]

@@ -27,9 +27,10 @@ from procguard.transport.base import (
     OperatorFrame,
     Subscribed,
 )
-from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.transport.zmq.key_files import add_key, make_directory, read_member, revoke_key
 from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, fingerprint
+from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.messages import FRAME_BYTES_MAX
 from tests.harness.waiting import DEADLINE_S, until

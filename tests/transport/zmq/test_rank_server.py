@@ -11,7 +11,7 @@ import pytest
 
 from procguard.errors import UsageError
 from procguard.transport.base import Frame
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from tests.harness.waiting import DEADLINE_S
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from procguard.config.guard import WebConfig
 from procguard.errors import ConfigError
+from procguard.guard.config.schema import WebConfig
 from procguard.web.access import connections
 from procguard.web.access.gate import BODY_BYTES_MAX
 from procguard.web.server import WebServer

@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 import pytest
 
-from procguard.process.remote_messages import LOG_PART_BYTES_MAX, CommandVerb
+from procguard.guard.remote.messages import LOG_PART_BYTES_MAX, CommandVerb
 from procguard.web.access.gate import BODY_BYTES_MAX
 from tests.harness.waiting import DEADLINE_S, until
 from tests.web.fake_remote import FakeRemote

@@ -8,8 +8,8 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from procguard.adapters.torch.checkpointing.consolidation import Consolidation
 from procguard.adapters.torch.checkpointing.reader import Reader
-from procguard.adapters.torch.checkpointing.spill import Spill
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
 from procguard.errors import CheckpointError, UsageError
@@ -64,7 +64,7 @@ class Resumption:
         is_only_replica: bool,
     ) -> None:
         self._mirrors, self._is_only_replica = mirrors, is_only_replica
-        self._has_spilled = False
+        self._has_consolidated = False
         sealed = filter(None, (slot.read_sealed() for slot in slots))
         steps = [each.metadata.part.step for each in sealed] + [each.step for each in mirrors or ()]
         self.reached_step = max(steps, default=0)
@@ -150,18 +150,20 @@ class Resumption:
         in_memory = [
             min(Candidate(*offer) for each in offers for offer in each if offer[2] == name) for name in names
         ]
-        if not in_memory and not self._has_spilled:
-            self._spill()
+        if not in_memory and not self._has_consolidated:
+            self._consolidate()
         steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
-    def _spill(self) -> None:
+    def _consolidate(self) -> None:
         """Write the snapshots to disk, where all ranks can read them."""
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         mirrors = self._mirrors
-        spill = Spill(self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or [])
-        self.reached_step = max(self.reached_step, spill.run(awaits_any_node=self._is_only_replica))
-        self._has_spilled = True
+        consolidation = Consolidation(
+            self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or []
+        )
+        self.reached_step = max(self.reached_step, consolidation.run(awaits_any_node=self._is_only_replica))
+        self._has_consolidated = True
 
     def _report_rollback(self, step: int) -> None:
         if self._is_only_replica and self._ranks.rank == 0:  # otherwise, a peer may still heal this replica

@@ -23,7 +23,6 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
-from uuid import uuid4
 
 import torch
 from msgspec.structs import replace
@@ -31,8 +30,10 @@ from msgspec.structs import replace
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
+from procguard.adapters.torch.checkpointing.disk_writes import STALL_S, Content, DiskWrites
 from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.generators import generator_state
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring, needs_mirror
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
@@ -41,26 +42,17 @@ from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, Script
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
-from procguard.env import TrainerSettings, Variable
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
-from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
-from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.memory import spare_bytes
-from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.owners import check_owner, claim
 from procguard.snapshots.schedule import OVERHEAD, Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
-from procguard.snapshots.writing import DiskStatus, Write, free_space
 from procguard.system.threads import JobThread
 
-STALL_S = 30.0
-FINAL_STALL_S = 600.0
-OTHER_WRITER_TIMEOUT_S = 2.0
-"""One replica writes the final checkpoint. If it stalls for this long, the others write the checkpoint."""
 COMPARE_FIRST, COMPARE_EVERY = 8, 101
 """The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
 
@@ -127,10 +119,11 @@ class Snapshotter:
         self.directory = CheckpointDirectory(options.checkpoint_dir)
         self.files, self._resources = ExitStack(), ExitStack()
         self._is_only_replica, self._settings, self.reached_step = is_only_replica, settings, 0
-        self._mirror_link: MirrorLink | None = None
         self._mirroring: Mirroring | None = None
         self._needs_mirror = False
-        self._connect(job)
+        self._memory = SnapshotMemory(self.directory, ranks, self._on_restart, self._resources)
+        self._link, self._buffers = self._memory.link, self._memory.buffers
+        self._job = job or Job("a job with one replica", self._memory.places)
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
@@ -145,9 +138,6 @@ class Snapshotter:
         self._in_flight: _SnapshotHandle | None = None
         self._newest: _SnapshotHandle | None = None
         self._resumed_slot: Slot | None = None
-        self._write: Write | None = None
-        self._last_written_step: int | None = None
-        self._is_writing_live_tensors = False
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
         self._num_votes = 0
@@ -155,46 +145,8 @@ class Snapshotter:
         """The value of ``_num_votes`` at the last successful step. It makes the IDs of snapshots unique."""
         self._cost_s: float | None = None
         """How long the last snapshot delayed training. None if its buffer was used for the first time."""
-        self._disk = DiskStatus(self.directory, STALL_S)
-
-    def _connect(self, job: Job | None) -> None:
-        link, ranks = None, self._ranks
-        if isinstance(path := Variable(keeper.SOCKET_ENV_VAR, str).read(os.environ), str):
-            try:
-                link = keeper.KeeperLink(path)
-                self._resources.callback(link.close)
-                if link.has_mirrors:
-                    self._mirror_link = MirrorLink(path, self.directory.path)
-                    self._resources.callback(self._mirror_link.close)
-            except OSError as error:
-                _log.warning(
-                    "The launcher's snapshots are unavailable, and none will outlive this process: %s", error
-                )
-        offer = [link and link.node, uuid4().hex[:16], self.directory.path.name, bool(self._mirror_link)]
-        nodes, sessions, paths, can_mirror = zip(*ranks.gather(offer), strict=True)
-        if len(names := sorted(set(paths))) > 1:
-            self._resources.close()
-            raise UsageError(f"checkpoint_dir differs between ranks ({names}); use one directory")
-        self._session = sessions[0]
-        if not all(can_mirror):
-            self._mirror_link = None
-        # Any surviving node identifies the job, because a lost node's lock can linger on NFS.
-        places = sorted(filter(None, {*nodes, TrainerSettings.read().job_key}))
-        self._job = job or Job("a job with one replica", tuple(places or [self._session]))
-        self._link = link if all(nodes) else None
-        # A snapshot stores each replicated tensor once per node, so that every node can resume from its own
-        # memory. Without ``procguard-run``, snapshots do not survive a restart, so a single copy is enough.
-        self._nodes = nodes if self._link else ("",) * ranks.size
-        self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
-        if self._link is None:
-            self._slots, own = [], [Slot()]
-        else:
-            by_rank = self._link.slots(self.directory.path, len(self._neighbors), self._on_restart)
-            self._slots = [slot for slots in by_rank for slot in slots]
-            own = by_rank[self._neighbors.index(ranks.rank)]
-        for slot in self._slots or own:
-            self._resources.callback(slot.close)
-        self._buffers = [Buffer(slot) for slot in own]
+        self._writes = DiskWrites(self.directory, options.keep_checkpoints)
+        self._disk = self._writes.status
 
     def _on_restart(self) -> None:
         if self._exits_on_restart:
@@ -226,9 +178,9 @@ class Snapshotter:
         ranks.run_on_all_ranks(partial(self._use_directory, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:
-            mirrors = self._held_mirrors(stack) if ranks.rank == self._neighbors[0] else None
+            mirrors = self._memory.held_mirrors(stack) if ranks.rank == self._memory.neighbors[0] else None
             resumption = Resumption(
-                self.directory, ranks, self._slots, mirrors, is_only_replica=self._is_only_replica
+                self.directory, ranks, self._memory.slots, mirrors, is_only_replica=self._is_only_replica
             )
             resumed = resumption.run(partial(self.read_state, read), self.files)
         self.reached_step = resumption.reached_step
@@ -242,22 +194,16 @@ class Snapshotter:
         self.directory.job = self._job
         self._plan_buffers(resumed, self._pair(resumed, mirrors))
 
-    def _held_mirrors(self, stack: ExitStack) -> list[Snapshot]:
-        with suppress(OSError):
-            if self._mirror_link is not None:
-                return snapshots_in([stack.enter_context(closing(each)) for each in self._mirror_link.held()])
-        return []
-
     def _pair(self, resumed: Resumed | None, mirrors: list[Snapshot] | None) -> Buffer | None:
         """Set up mirroring if the job can use it. Return the buffer whose mirrors outlived a restart."""
-        if self._mirror_link is None:
+        if self._memory.mirror_link is None:
             return None
-        mirroring = Mirroring(self._mirror_link, self._ranks, self._nodes)
+        mirroring = Mirroring(self._memory.mirror_link, self._ranks, self._memory.nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
-        not_newer = [each for each in snapshots_in(self._slots) if each.step <= step]
+        not_newer = [each for each in snapshots_in(self._memory.slots) if each.step <= step]
         kept = mirroring.find_mirrored(not_newer, mirrors)
         is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
-        if not mirroring.pair(self._session, kept, is_wanted=is_wanted):
+        if not mirroring.pair(self._memory.session, kept, is_wanted=is_wanted):
             return None
         self._mirroring = mirroring
         slot = kept.by_rank[self._ranks.rank].slot if kept else None
@@ -310,7 +256,7 @@ class Snapshotter:
     def _acquire_directory(self, resumed: Resumed | None) -> None:
         try:
             self._resources.callback(
-                claim(self.directory.path, self._job, self._replica, self._session).close
+                claim(self.directory.path, self._job, self._replica, self._memory.session).close
             )
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -359,9 +305,7 @@ class Snapshotter:
                 self._own_vote = self._own_vote._replace(copy_failed=True)
             if self._cost_s is not None:
                 self._schedule.record_snapshot_cost(self._cost_s + time.perf_counter() - began)
-        if self._write is not None and self._is_writing_live_tensors:
-            self._write.wait(STALL_S)
-            self._is_writing_live_tensors = False
+        self._writes.release_live_tensors()
         self._volatile.update(_changed(self._versions))
         self._versions = []
 
@@ -371,8 +315,7 @@ class Snapshotter:
         with suppress(OSError):  # another thread may have closed the snapshot buffers
             complete = filter(None, (buffer.slot.read_sealed() for buffer in self._buffers))
             if held := max(complete, key=lambda each: each.metadata.part.step, default=None):
-                write = Write(self.directory, held.metadata.part.step, self._options.keep_checkpoints)
-                write.start(lambda write: write.write(held.metadata.part, held.read))
+                self._writes.begin_extra(held.metadata.part, held.read)
 
     def set_blocked(self, is_blocked: bool) -> None:
         """While training is blocked, have ``procguard-run`` write the newest snapshot. Thread-safe."""
@@ -421,25 +364,8 @@ class Snapshotter:
 
     def retract_checkpoint(self) -> None:
         """Set aside this rank's last checkpoint, which would take precedence over the peers' snapshots."""
-        if self._last_written_step is None or not self.outlives_process:
-            return
-        if self._write is not None:
-            self._write.wait(STALL_S)
-        retraction = Write(self.directory, self._last_written_step, self._options.keep_checkpoints)
-
-        def retract(write: Write) -> None:
-            write.await_others(OTHER_WRITER_TIMEOUT_S)
-            with suppress(Damaged):  # another rank was first
-                self.directory.mark_diverged(write.step, self._replica)
-
-        retraction.start(retract)
-        retraction.wait(STALL_S)
-        if retraction.error is not None:
-            _log.error(
-                "Could not rename %s, which may hold diverged weights: %s. Move it before you resume",
-                self.directory.dir_of(retraction.step),
-                retraction.error,
-            )
+        if self.outlives_process:
+            self._writes.retract(self._replica)
 
     def withhold(self, *, wants_stop: bool) -> None:
         """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
@@ -473,7 +399,7 @@ class Snapshotter:
         if buffer is not None and not self._begin_snapshot(step, buffer, mirror=plan.mirror):
             self._own_vote = Vote(lacks_memory=True)
         elif plan.write_checkpoint:
-            self._begin_write(step, self._in_flight, self._write_periodic)
+            self._writes.begin(step, self._content(step, self._in_flight), is_live=self._in_flight is None)
         return agreed.wants_stop
 
     def _release_unused(self, *, dropped_mirrors: bool) -> None:
@@ -499,10 +425,10 @@ class Snapshotter:
         state[SETTINGS_KEY] = self._settings.encode()
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
-            self._layout = capture.shards, *lay_out(capture.shards, rank, self._nodes)
-            self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._nodes)
+            self._layout = capture.shards, *lay_out(capture.shards, rank, self._memory.nodes)
+            self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._memory.nodes)
         _, chunks, end = self._layout
-        name, size = f"{self._session}-{self._last_commit_vote}", self._ranks.size
+        name, size = f"{self._memory.session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         part = replace(part, job=self._job, keep_every=self._options.keep_every or 0)
         return part, capture.sources, end
@@ -520,7 +446,7 @@ class Snapshotter:
         if buffer.chunks is not part.chunks:
             pins = any(source.data.is_cuda for source in sources.values())
             try:
-                buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._neighbors)), pins)
+                buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
             except MemoryError as error:
                 _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
                 buffer.release()
@@ -542,7 +468,7 @@ class Snapshotter:
             now, later = now + later, []
         Copy(now).run()
         copy = Copy(later)
-        index = Index(part, self._neighbors, self._job, self._options.keep_checkpoints)
+        index = Index(part, self._memory.neighbors, self._job, self._options.keep_checkpoints)
         self._cost_s = None if is_new else time.perf_counter() - began
         mirroring = self._mirroring if mirror else None
         if mirroring is not None:
@@ -578,18 +504,12 @@ class Snapshotter:
 
     # --- writing to disk ----------------------------------------------------------------------------
 
-    def _begin_write(
-        self, step: int, taken: _SnapshotHandle | None, work: Callable[[Write, Part, ReadChunk], None]
-    ) -> Write:
-        """Start writing a snapshot to disk, or the live tensors if ``taken`` is None."""
-        write = self._write = Write(self.directory, step, self._options.keep_checkpoints)
-        self._is_writing_live_tensors, self._last_written_step = taken is None, step
-        if taken is None:
-            part, read = self._read_live(step)
-            write.start(lambda write: work(write, part, read))
-        else:
-            write.start(lambda write: work(write, *taken.read()))
-        return write
+    def _content(self, step: int, taken: _SnapshotHandle | None) -> Content:
+        """Return the content of a snapshot, or of the live tensors if ``taken`` is None."""
+        if taken is not None:
+            return taken.read
+        live = self._read_live(step)
+        return lambda: live
 
     def _read_live(self, step: int) -> tuple[Part, ReadChunk]:
         part, sources, _ = self._capture(step)
@@ -613,22 +533,8 @@ class Snapshotter:
 
         return part, read
 
-    def _write_periodic(self, write: Write, part: Part, read: ReadChunk) -> None:
-        free_space(self.directory, part, is_only_write=True)
-        write.write(part, read)
-        if not write.is_published:  # another rank may complete the checkpoint later
-            self._disk.watch_for_publication(part.step)
-
     def _is_writing(self) -> bool:
-        write = self._write
-        if write is None:
-            return False
-        if self._disk.observe(write):
-            return True
-        self._write = None
-        if write.error is not None and not write.is_published:
-            self._schedule.write_failed(time.monotonic())
-        return False
+        return self._writes.is_writing(on_failure=lambda: self._schedule.write_failed(time.monotonic()))
 
     def status(self) -> CheckpointStatus:
         """Never blocks on disk I/O."""
@@ -643,7 +549,7 @@ class Snapshotter:
         )
         if mirrored := self._mirroring and self._mirroring.newest:
             status.mirror_step, status.mirror_age_s = mirrored.step, max(0.0, now - mirrored.at)
-        elif len(set(self._nodes)) > 1 and not self._needs_mirror:  # each node has the whole state
+        elif len(set(self._memory.nodes)) > 1 and not self._needs_mirror:  # each node has the whole state
             status.mirror_step, status.mirror_age_s = status.snapshot_step, status.snapshot_age_s
         return status
 
@@ -682,7 +588,7 @@ class Snapshotter:
             # Wait until all ranks have voted. After a successful step, a rank votes only after completing its
             # previous snapshot.
             self._votes()
-        max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
+        wait_for_ranks &= step is not None
         has_snapshot = self._newest is not None and self._newest.step == step
         if step is not None and self._last_commit_vote and not has_snapshot:
             index = self._schedule.next_buffer()
@@ -692,35 +598,17 @@ class Snapshotter:
             return
         else:
             step = self._newest.step
-
-        def work(write: Write, part: Part, read: ReadChunk) -> None:
-            if earlier is not None and earlier.step == step:
-                while earlier.is_running and earlier.stalled_s < STALL_S:
-                    write.await_others(0.0)
-            if not is_writer:
-                write.await_others(OTHER_WRITER_TIMEOUT_S)
-            else:
-                free_space(self.directory, part, is_only_write=False)
-            write.write(part, read)
-            write.await_others(max_wait_s, self._ranks.check)
-            if is_complete and write.is_published and not self._ranks.rank:
-                mark_finished(self.directory, part.step)
-
-        if (earlier := self._write) is not None and earlier.step != step:
-            earlier.cancel("the final checkpoint replaces it")
         taken = self._newest if self._newest is not None and self._newest.step == step else None
-        write = self._begin_write(step, taken, work)
-        write.wait(FINAL_STALL_S)
-        if write.is_published:
-            self._disk.record_checkpoint(step)
+        if self._writes.write_final(
+            step,
+            self._content(step, taken),
+            self._ranks,
+            is_live=taken is None,
+            waits_for_ranks=wait_for_ranks,
+            is_writer=is_writer,
+            is_complete=is_complete,
+        ):
             self._release_all()
-        elif write.error is not None:
-            raise CheckpointError(f"could not write {self.directory.dir_of(step)}: {write.error}")
-        elif max_wait_s:
-            raise CheckpointError(
-                f"{self.directory.dir_of(step)} is incomplete, because other ranks did not write their parts "
-                f"within {max_wait_s:g} s; end the training on all ranks, and share the directory among them"
-            )
 
     def _release_all(self) -> None:
         self._newest = None
@@ -742,9 +630,7 @@ class Snapshotter:
     def close(self) -> None:
         """Release the checkpoint directory. ``procguard-run`` keeps any snapshots not yet written to disk."""
         self._exits_on_restart = False
-        if self._write is not None:
-            self._write.cancel("training has ended")
-            self._write.wait(OTHER_WRITER_TIMEOUT_S)
+        self._writes.close()
         self.files.close()
         self._resources.close()
         for buffer in self._buffers:

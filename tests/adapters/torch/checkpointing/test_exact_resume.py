@@ -23,7 +23,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.checkpointing import snapshotter
+from procguard.adapters.torch.checkpointing import disk_writes, snapshotter
 from procguard.adapters.torch.checkpointing.user_values import TYPE_KEY, from_plain, to_plain
 from procguard.client.healing.stream import encode
 from procguard.errors import UsageError
@@ -355,7 +355,7 @@ def test_going_back_is_reported_if_a_later_checkpoint_was_left_incomplete(tmp_pa
     train(tmp_path, 2)
     with monkeypatch.context() as patch:
         patch.setattr(CheckpointDirectory, "publish", lambda *_: False)
-        patch.setattr(snapshotter, "FINAL_STALL_S", 0.0)
+        patch.setattr(disk_writes, "FINAL_STALL_S", 0.0)
         with suppress(Crash, snapshotter.CheckpointError):
             train(tmp_path, 9, checkpoint_every=4, snapshot_buffers=0, after_step=crash_at(6))
     assert train(tmp_path, 3)[1] == 2

@@ -30,7 +30,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.checkpointing import snapshotter
+from procguard.adapters.torch.checkpointing import disk_writes, snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client import step as step_package
 from procguard.client.membership.lone_membership import LoneMembership
@@ -580,7 +580,7 @@ def test_a_hung_checkpoint_write_is_reported_in_the_status_and_does_not_block_tr
 ):
     responds, write = threading.Event(), layouts.SyncedFile.write
     monkeypatch.setattr(layouts.SyncedFile, "write", lambda *each: responds.wait() and write(*each))
-    monkeypatch.setattr(snapshotter, "STALL_S", 0.05)
+    monkeypatch.setattr(disk_writes, "STALL_S", 0.05)
     statuses = []
 
     def after_step(manager):

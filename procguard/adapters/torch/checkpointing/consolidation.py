@@ -1,0 +1,150 @@
+"""Turns the snapshots that are left in memory into a checkpoint, which all ranks can read.
+
+This is needed when some rank does not find its snapshot on its own node, because nodes were lost or ranks
+were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import NamedTuple
+
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.snapshots import handover
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.handover import Marker
+from procguard.snapshots.slots import Snapshot, session_of
+
+_log = logging.getLogger(__name__)
+
+
+class _Holding(NamedTuple):
+    """What one node has of one snapshot."""
+
+    name: str
+    step: int
+    size: int
+    is_suspect: bool
+    own: list[int]
+    mirrored: list[int]
+    is_whole: bool
+    writer: int
+
+
+class Consolidation:
+    """Collective. On each node, only the first rank passes its snapshots and mirrors."""
+
+    def __init__(
+        self,
+        directory: CheckpointDirectory,
+        ranks: RankGroup,
+        snapshots: list[Snapshot],
+        mirrors: list[Snapshot],
+    ) -> None:
+        self._directory, self._ranks = directory, ranks
+        self._own = {each.name: each for each in snapshots}
+        self._mirrors = {each.name: each for each in mirrors}
+
+    def run(self, *, awaits_any_node: bool) -> int:
+        """Publish the newest snapshot that can be completed. Return the newest step found, complete or not.
+
+        With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own.
+        """
+        gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
+        by_name: dict[str, list[_Holding]] = {}
+        for holding in (_Holding(*each) for node in gathered for each in node):
+            by_name.setdefault(holding.name, []).append(holding)
+        if not by_name and awaits_any_node:
+            return self._on_rank_0(self._await_any_node)
+        for holdings in sorted(
+            by_name.values(), key=lambda each: (any(node.is_suspect for node in each), -each[0].step)
+        ):
+            if self._publish(holdings):
+                break
+        return max((each.step for holdings in by_name.values() for each in holdings), default=0)
+
+    def _describe(self, snapshot: Snapshot) -> _Holding:
+        mirror = self._mirrors.get(snapshot.name)
+        return _Holding(
+            snapshot.name,
+            snapshot.step,
+            snapshot.metadata.part.ranks,
+            snapshot.is_suspect,
+            list(snapshot.by_rank),
+            list(mirror.by_rank) if mirror else [],
+            snapshot.is_whole,
+            self._ranks.rank,
+        )
+
+    def _publish(self, holdings: list[_Holding]) -> bool:
+        directory, (name, step, size) = self._directory, holdings[0][:3]
+        is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
+        if is_published():
+            return True
+        absent = set(range(size)).difference(*(each.own for each in holdings))
+        missing = absent.difference(*(each.mirrored for each in holdings))
+        own, mirror = self._own.get(name), self._mirrors.get(name)
+        whole = next((each.writer for each in holdings if each.is_whole), None)
+        if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
+            if whole is None:
+                return False
+            if own is not None and whole == self._ranks.rank:
+                self._attempt(partial(own.write_alone, directory))
+        elif own is not None:
+            self._attempt(partial(own.write, directory))
+            if mirror is not None and absent.issuperset(mirror.by_rank):
+                self._attempt(partial(mirror.write, directory))
+        self._ranks.gather(None)
+        if missing and whole is None:
+            self._on_rank_0(partial(self._await_ranks, name, step, missing))
+        # Concurrent writers may each have missed the other's last part.
+        if own is not None and holdings[0].writer == self._ranks.rank:
+            self._attempt(partial(directory.publish, own.metadata.part, own.metadata.keep))
+        self._ranks.gather(None)
+        return bool(is_published())
+
+    def _will_arrive(self, name: str, step: int, missing: set[int], may_wait: bool) -> bool:
+        # Read the markers first, because a node removes its marker after it has staged its parts.
+        markers = handover.markers(self._directory).values() if may_wait else ()
+        announced = {rank for each in markers if each.session == session_of(name) for rank in each.ranks}
+        return missing <= announced | self._directory.staged_ranks(step, name)
+
+    def _await_ranks(self, name: str, step: int, missing: set[int]) -> int:
+        def is_done() -> bool:
+            staged = self._directory.staged_ranks(step, name)
+            return missing <= staged or self._directory.has_step_or_later(step)
+
+        def is_needed(marker: Marker) -> bool:
+            return marker.session == session_of(name) and not missing.isdisjoint(marker.ranks)
+
+        if not is_done():
+            self._await(missing, is_needed, is_done)
+        return 0
+
+    def _await_any_node(self) -> int:
+        markers = handover.markers(self._directory).values()
+        step = max((each.step for each in markers), default=0)
+        if step and not self._directory.has_step_or_later(step):
+            ranks = {rank for each in markers for rank in each.ranks}
+            self._await(ranks, lambda _: True, partial(self._directory.has_step_or_later, step))
+        return step
+
+    def _await(
+        self, ranks: Collection[int], is_needed: Callable[[Marker], bool], is_done: Callable[[], bool]
+    ) -> None:
+        _log.warning("Waiting for the node that left to write the snapshot of ranks %s", sorted(ranks))
+        if not handover.await_handovers(self._directory, is_needed, is_done):
+            _log.warning("The node that left has written nothing for %g s", handover.STALL_S)
+
+    def _on_rank_0(self, function: Callable[[], int]) -> int:
+        """Return rank 0's result on all ranks, because their views of a network file system can differ."""
+        return int(self._ranks.gather(self._attempt(function) if self._ranks.rank == 0 else 0)[0])
+
+    def _attempt(self, function: Callable[[], int]) -> int:
+        try:
+            return function()
+        except OSError as error:
+            _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
+            return 0

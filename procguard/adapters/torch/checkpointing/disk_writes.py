@@ -1,0 +1,146 @@
+"""Writes one rank's part of each checkpoint in the background, one write at a time."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.errors import CheckpointError
+from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
+from procguard.snapshots.finished import mark_finished
+from procguard.snapshots.format import Damaged, Part
+from procguard.snapshots.writing import DiskStatus, Write, free_space
+
+STALL_S = 30.0
+FINAL_STALL_S = 600.0
+OTHER_WRITER_TIMEOUT_S = 2.0
+"""One replica writes the final checkpoint. If it stalls for this long, the others write the checkpoint."""
+
+Content = Callable[[], tuple[Part, ReadChunk]]
+"""Returns what to write. It runs on the writing thread, and may wait for a snapshot's copy."""
+
+_log = logging.getLogger(__name__)
+
+
+class DiskWrites:
+    """``keep`` is the number of checkpoints to keep."""
+
+    def __init__(self, directory: CheckpointDirectory, keep: int) -> None:
+        self._directory, self._keep = directory, keep
+        self.status = DiskStatus(directory, STALL_S)
+        self._write: Write | None = None
+        self._last_step: int | None = None
+        self._reads_live_tensors = False
+
+    def begin(self, step: int, content: Content, *, is_live: bool) -> None:
+        """Start a periodic checkpoint. ``is_live`` means that it reads the tensors that are being trained."""
+
+        def work(write: Write, part: Part, read: ReadChunk) -> None:
+            free_space(self._directory, part, is_only_write=True)
+            write.write(part, read)
+            if not write.is_published:  # another rank may complete the checkpoint later
+                self.status.watch_for_publication(part.step)
+
+        self._start(step, content, work, is_live=is_live)
+
+    def begin_extra(self, part: Part, read: ReadChunk) -> None:
+        """Start a write that nothing waits for. Thread-safe."""
+        Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))
+
+    def release_live_tensors(self) -> None:
+        """Block until no write reads the tensors that are being trained."""
+        if self._write is not None and self._reads_live_tensors:
+            self._write.wait(STALL_S)
+            self._reads_live_tensors = False
+
+    def is_writing(self, on_failure: Callable[[], None]) -> bool:
+        """Calls ``on_failure`` once if the last write has failed."""
+        write = self._write
+        if write is None:
+            return False
+        if self.status.observe(write):
+            return True
+        self._write = None
+        if write.error is not None and not write.is_published:
+            on_failure()
+        return False
+
+    def write_final(
+        self,
+        step: int,
+        content: Content,
+        ranks: RankGroup,
+        *,
+        is_live: bool,
+        waits_for_ranks: bool,
+        is_writer: bool,
+        is_complete: bool,
+    ) -> bool:
+        """Write the last checkpoint, and return whether it is published. See ``Snapshotter.finish``."""
+        max_wait_s = FINAL_STALL_S if waits_for_ranks else 0.0
+
+        def work(write: Write, part: Part, read: ReadChunk) -> None:
+            if earlier is not None and earlier.step == step:
+                while earlier.is_running and earlier.stalled_s < STALL_S:
+                    write.await_others(0.0)
+            if not is_writer:
+                write.await_others(OTHER_WRITER_TIMEOUT_S)
+            else:
+                free_space(self._directory, part, is_only_write=False)
+            write.write(part, read)
+            write.await_others(max_wait_s, ranks.check)
+            if is_complete and write.is_published and not ranks.rank:
+                mark_finished(self._directory, part.step)
+
+        if (earlier := self._write) is not None and earlier.step != step:
+            earlier.cancel("the final checkpoint replaces it")
+        write = self._start(step, content, work, is_live=is_live)
+        write.wait(FINAL_STALL_S)
+        if write.is_published:
+            self.status.record_checkpoint(step)
+        elif write.error is not None:
+            raise CheckpointError(f"could not write {self._directory.dir_of(step)}: {write.error}")
+        elif max_wait_s:
+            raise CheckpointError(
+                f"{self._directory.dir_of(step)} is incomplete, because other ranks did not write their "
+                f"parts within {max_wait_s:g} s; end the training on all ranks, and share the directory "
+                "among them"
+            )
+        return write.is_published
+
+    def retract(self, replica: str) -> None:
+        """Set aside the last checkpoint that this rank has written."""
+        if self._last_step is None:
+            return
+        if self._write is not None:
+            self._write.wait(STALL_S)
+        retraction = Write(self._directory, self._last_step, self._keep)
+
+        def retract(write: Write) -> None:
+            write.await_others(OTHER_WRITER_TIMEOUT_S)
+            with suppress(Damaged):  # another rank was first
+                self._directory.mark_diverged(write.step, replica)
+
+        retraction.start(retract)
+        retraction.wait(STALL_S)
+        if retraction.error is not None:
+            _log.error(
+                "Could not rename %s, which may hold diverged weights: %s. Move it before you resume",
+                self._directory.dir_of(retraction.step),
+                retraction.error,
+            )
+
+    def close(self) -> None:
+        if self._write is not None:
+            self._write.cancel("training has ended")
+            self._write.wait(OTHER_WRITER_TIMEOUT_S)
+
+    def _start(
+        self, step: int, content: Content, work: Callable[[Write, Part, ReadChunk], None], *, is_live: bool
+    ) -> Write:
+        write = self._write = Write(self._directory, step, self._keep)
+        self._reads_live_tensors, self._last_step = is_live, step
+        write.start(lambda write: work(write, *content()))
+        return write

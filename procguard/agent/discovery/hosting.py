@@ -1,0 +1,514 @@
+"""Decides where a launcher finds its job's lighthouse, and when it hosts that lighthouse. Does no I/O.
+
+The *lease* is a sequence of numbered records in the checkpoint directory, and its *holder* hosts the
+lighthouse. The holder adds a record every second. Another launcher *contends* for the next number only if the
+lighthouse is unreachable and no record has appeared for a while. The holder's lighthouse retires before then
+(see ``lighthouse.node_list``). Each launcher uses only its own monotonic clock.
+
+A job starts in one of two ways:
+
+- With a *fixed* address, such as ``--master-addr``. Node 0 starts the lighthouse there, and takes the lease
+  once it knows the directory. Other launchers may contend only after they have seen its records, so
+  node-local directories cannot split the job. If the lighthouse has moved, a retired one at the fixed address
+  still tells arriving launchers the directory.
+- Without one. The first launcher to create a record hosts the lighthouse, and the others follow the record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from math import inf
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from procguard.env import Address, parse_address
+from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
+from procguard.exit_codes import DONE
+from procguard.lighthouse.node_list import RENEWALS_REMEMBERED
+from procguard.system.deadlines import SuspensionDetector
+from procguard.wire.lease_record import LeaseRecord
+from procguard.wire.messages import Incarnation
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest, Presence
+from procguard.wire.outcome_messages import OutcomeView
+
+RENEW_S, VALID_S, LAPSED_S = 1.0, 6.0, 10.0
+"""The interval between records, how long the holder relies on one, and when others may contend."""
+UNREACHABLE_S = 7.0
+"""How long the lighthouse must be silent before a launcher contends. See ``node_list.SILENT_S``."""
+NEWCOMER_DELAY_S = 1.5
+"""Launchers that are not part of the job yet contend later, because the others know its outcome."""
+RENEWALS_MISSED_MAX = RENEWALS_REMEMBERED // 2
+"""A launcher that was cut off for more renewals must not contend, because the lighthouse forgets it."""
+EPOCH_MARGIN = 600_000
+"""A successor skips this many epochs, to pass any that its predecessor used but did not record."""
+ASK_S, FAST_ASK_S = 0.5, 0.1
+READ_S, FAST_READ_S = 5.0, 0.25
+CONFLICT_S = 15.0
+"""How long another job, or another node with this rank, gets to exit before this launcher reports it."""
+OUTCOME_RECORDED_S = 4.0
+"""A job that has just ended records its outcome within this time. One that does not is still training."""
+WAITING_LOG_S = 10.0
+DEPENDS_ON_NODE_0 = (
+    "The job depends on this node, which hosts the lighthouse, unless all nodes share a checkpoint directory "
+    "(--checkpoint-dir, or checkpoint_dir in the script)"
+)
+
+
+class Settings(NamedTuple):
+    """The fields up to ``rank`` are sent in each ``NodeListRequest``."""
+
+    token: str
+    host: str
+    launch: str
+    command: str
+    job_prefix: str
+    job_id: str
+    """Empty to name the job after ``LeaseRecord.job``."""
+    node_count: int
+    rank: int | None
+    fixed_address: Address | None = None
+    hosts_fixed_address: bool = False
+    """Whether this launcher has already started a lighthouse at ``fixed_address``."""
+    is_alone: bool = False
+    """Whether the job has one node. The lease then only publishes the address, and is not renewed."""
+    timeout_s: float = 600.0
+    unnamed_nodes: int = 0
+    """See ``NodeListRequest``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    address: Address
+    message: NodeListRequest | LeaseUpdate
+
+
+@dataclass(frozen=True, slots=True)
+class AccessLease:
+    """Append ``record``, or only read if it is None. Then call ``stored`` or ``storage_failed``.
+
+    If the record has no address, reserve a port and fill it in.
+    """
+
+    directory: str
+    record: LeaseRecord | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StartLighthouse:
+    """Replace this node's lighthouse. If ``after_epoch`` is not 0, it succeeds one with that epoch."""
+
+    after_epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class Log:
+    text: str
+
+
+Effect = Send | AccessLease | StartLighthouse | Log
+
+
+class Hosting:
+    """The state machine. Feed it events, and call ``step`` at least every ``interval_s``.
+
+    Attributes:
+        address: where this node's processes find the lighthouse.
+        job: ``LeaseRecord.job``. Without a fixed address, it is empty until this launcher has joined.
+        has_joined: whether this launcher is part of the job, possibly as a spare.
+        rank: this launcher's node rank, or None.
+        is_serving: whether this launcher's lighthouse is the job's.
+        answer: the lighthouse's last answer.
+        outcome: how the job has ended, or None.
+        inherited_outcome: the outcome that a lighthouse left in the lease.
+        error: why this launcher must exit, or None.
+    """
+
+    def __init__(self, settings: Settings, directory: str, now: float) -> None:
+        self.address, self.job = settings.fixed_address, "" if settings.fixed_address is None else "home"
+        self.has_joined, self.is_serving = False, settings.hosts_fixed_address
+        self.rank: int | None = None
+        self.answer: NodeListAnswer | None = None
+        self.outcome: OutcomeView | None = None
+        self.inherited_outcome: OutcomeView | None = None
+        self.error: ProcGuardError | None = None
+        self._settings, self._directory = settings, directory
+        self._presence, self._suspensions = Presence.PRESENT, SuspensionDetector(now, 2.0)
+        self._grant: Incarnation | None = None
+        self._own_address = settings.fixed_address if settings.hosts_fixed_address else None
+        self._epoch = self._started_after_epoch = self._contact_number = 0
+        self._needs_start = self._has_read = self._has_seen_holder = self._is_shared = False
+        self._record: LeaseRecord | None = None
+        self._writing: LeaseRecord | None = None
+        self._valid_until: float | None = None
+        self._accessed_at: float | None = None
+        """When the pending ``AccessLease`` began."""
+        self._ask_at = self._access_at = self._contend_at = self._start_at = now
+        self._failing_since = inf
+        self._seen_at = self._contact_at = self._waiting_since = now
+        self._holder_answered_at = -inf
+        self._conflict, self._conflict_since = "", inf
+        self._was_doubted = False
+        """Whether the lighthouse last took this launcher for one of another job."""
+        self._log_waiting_at = now + WAITING_LOG_S
+        self._logs: list[str] = []
+        self._logged: set[str] = set()
+
+    # --- queries
+
+    @property
+    def interval_s(self) -> float:
+        return FAST_READ_S if self.has_joined and self._accessed_at is None else FAST_ASK_S / 2
+
+    @property
+    def is_holder(self) -> bool:
+        record = self._record
+        return record is not None and record.holder == self._settings.token and not record.is_released
+
+    def has_job_exited(self, now: float) -> bool:
+        """Return whether the job has ended, and the launchers that trained have exited."""
+        is_silent = self.inherited_outcome is not None or now - self._contact_at > LAPSED_S
+        return self.outcome is not None and (is_silent or self.answer is None or not self.answer.ranked)
+
+    def may_train(self, now: float) -> bool:
+        """Return whether the lease has confirmed ``address``, so that the workers may use it."""
+        record, answer = self._record, self.answer
+        if now - self._failing_since > LAPSED_S + NEWCOMER_DELAY_S:
+            return True  # an unusable directory must not block the workers indefinitely
+        if self.is_holder:
+            return not self._needs_start and answer is not None and answer.epoch > self._started_after_epoch
+        if record is None or (record.holder and not self._is_ours(record)) or record.is_released:
+            return self._has_read and not (self.is_serving and self._writing)
+        is_confirmed = answer is not None and answer.owner == record.holder
+        return is_confirmed or (not self.is_serving and now - self._seen_at > LAPSED_S + NEWCOMER_DELAY_S)
+
+    def _is_ours(self, record: LeaseRecord) -> bool:
+        return record.launch == self._settings.launch and self.job in ("", record.job)
+
+    # --- events
+
+    def directory_named(self, directory: str) -> None:
+        """Record the checkpoint directory that this node's workers use."""
+        if not self._directory or not (self._has_seen_holder or self._accessed_at is not None):
+            self._directory = directory
+
+    def leave(self, presence: Presence, now: float) -> None:
+        """Leave the job. A holder keeps the lease until ``release``."""
+        self._presence, self._ask_at, self.rank = presence, now, None
+
+    def release(self) -> AccessLease | None:
+        """Return the last effect, for a launcher that has stopped its lighthouse."""
+        if not self.is_holder:
+            return None
+        return AccessLease(self._directory, replace(self._next_record(), is_released=True))
+
+    def lighthouse_failed(self, text: str, now: float) -> None:
+        """Stop renewing the lease, so that another launcher takes over."""
+        self.is_serving, self._contend_at = False, now + 2 * LAPSED_S
+        self._logs.append(f"This node cannot host the job: {text}")
+        if not self.has_joined:
+            self.error = UsageError(text)
+
+    def storage_failed(self, text: str, now: float) -> None:
+        if self._writing is not None or self._record is None:
+            self._failing_since = min(self._failing_since, now)
+        self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
+        if self.address is None:
+            self.error = UsageError(f"--checkpoint-dir: cannot use {self._directory!r}: {text}")
+        elif not self._settings.is_alone:
+            self._log_once(
+                f"Cannot use the lease in {self._directory}: {text}. Until that is fixed, the job depends on "
+                "the node that hosts the lighthouse"
+            )
+
+    def stored(self, record: LeaseRecord | None, now: float) -> None:
+        """Handle the newest record, as read at the end of an ``AccessLease``."""
+        began_at, written, before = self._accessed_at, self._writing, self._record
+        self._accessed_at, self._writing, self._has_read = None, None, True
+        if record is None:  # the directory is new, or was deleted
+            return
+        if not record.holder and before is not None:
+            # No file was readable, as when all were pruned during a slow read. That is not another job.
+            is_newer, written = record.number > before.number, None
+            record = replace(before, number=record.number, is_released=False) if is_newer else before
+        self._record, self._is_shared = record, self._is_shared or record.is_shared
+        has_advanced = before is not None and (before.number, before.holder) != (record.number, record.holder)
+        if has_advanced or before is None:
+            self._seen_at = now
+        if before is None or before.holder != record.holder:
+            self._failing_since = inf
+            self._holder_answered_at, self._ask_at = -inf, now
+        if self.is_holder:
+            if written is not None and written.number == record.number and began_at is not None:
+                self._hold(record, before, began_at, now)
+        elif not self._is_ours(record):
+            self._valid_until = None
+            self.is_serving &= bool(self.job)
+            if has_advanced and self.address is None:
+                where = f"--checkpoint-dir {self._directory!r} is in use by another job, on {record.host}"
+                is_settled = now - self._conflict_since >= OUTCOME_RECORDED_S and record.outcome is None
+                self._note_conflict(
+                    self._describe(where, record.launch), record.outcome, now, is_urgent=is_settled
+                )
+        elif record.is_released:
+            is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
+            if self.has_joined and (self._has_seen_holder or is_followed):
+                self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
+        elif has_advanced or not self.job:
+            self._follow(record, now)
+
+    def _hold(self, record: LeaseRecord, before: LeaseRecord | None, began_at: float, now: float) -> None:
+        is_alone, is_renewal = self._settings.is_alone, before is not None and before.holder == record.holder
+        if is_renewal and self._valid_until is not None and now > self._valid_until:
+            # A contender's unfinished file reads as this renewal. Outwait the lease that it could have.
+            self._start_at = now + VALID_S
+        if before is not None and not (is_renewal or is_alone) and self._is_ours(before):
+            # A new one at the fixed address lacks its predecessor's epoch, and would not wait for replicas.
+            self._needs_start |= before.outcome is None
+            # The holder may have been lost before it told this node's supervisor of the job's success.
+            for outcome in (before.outcome, self.outcome) if self.has_joined else ():
+                if outcome is not None and any(each.exit_code == DONE for each in outcome.departures):
+                    self.inherited_outcome = outcome
+        self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
+        self._own_address, self._ask_at = parse_address(record.address), -inf
+        if not self.is_serving:
+            self.is_serving, self._needs_start, self.address = True, True, self._own_address
+            if self.has_joined:
+                self._logs.append(
+                    "Took over the lighthouse on this node. Inspect it with: procguard status "
+                    f"--checkpoint-dir {self._directory}"
+                )
+
+    def _follow(self, record: LeaseRecord, now: float) -> None:
+        address, self.is_serving = parse_address(record.address), False
+        if address != self.address:
+            if self.has_joined:
+                self._logs.append(f"The lighthouse is now on {record.host}, at {address}")
+            self.address, self._ask_at = address, now
+
+    def receive(self, address: Address, answer: NodeListAnswer, now: float) -> None:
+        settings, record = self._settings, self._record
+        if answer.launch != settings.launch:
+            if address == self.address == settings.fixed_address and not self.has_joined:
+                where = f"the lighthouse at {address} belongs to another job"
+                self._note_conflict(self._describe(where, answer.launch), answer.outcome, now)
+            return
+        self._directory = self._directory or answer.directory
+        if answer.is_retired:
+            is_current = answer.owner == settings.token and answer.epoch > self._started_after_epoch
+            self._needs_start |= self.is_serving and is_current
+            return
+        if record is not None and answer.owner == record.holder and self._is_ours(record):
+            self._holder_answered_at, self._has_seen_holder = now, True
+            if address != self.address and not record.is_released:
+                self._follow(record, now)
+                return
+        elif address != settings.fixed_address and answer.owner != settings.token:
+            return  # another launch has reused the address of a lost lighthouse
+        if address == self.address:
+            self._accept(answer, now)
+
+    def _accept(self, answer: NodeListAnswer, now: float) -> None:
+        settings, record = self._settings, self._record
+        self.answer, self._contact_at, self._epoch = answer, now, max(self._epoch, answer.epoch)
+        self._contact_number = max(answer.lease_number, record.number if record else 0)
+        self._is_shared |= settings.fixed_address is None and 2 * answer.present > max(settings.node_count, 2)
+        if self._presence is not Presence.PRESENT:
+            # The lighthouse forgets a rendezvous once its nodes have left.
+            self.outcome = answer.outcome or (self.outcome if settings.job_prefix else None)
+            return
+        if answer.problem:
+            fix = "Use a unique --node-rank on each node, and a unique port or --rdzv-id for each job"
+            self._note_conflict(f"{answer.problem}. {fix}.", None, now, is_urgent=self.has_joined)
+            self.rank = self._grant = None
+            self._was_doubted = answer.is_other_job
+            return
+        if self._was_doubted:
+            self._log_once(
+                "Joining a job whose node 0 has another command or working directory. If that is intended, "
+                "set the same --rdzv-id on all nodes. Otherwise, stop both jobs and give each its own"
+            )
+        self._conflict_since = inf
+        if not self.has_joined:
+            # Node-local directories would give each node its own lighthouse.
+            is_split = settings.node_count > 1 and not self._is_shared
+            if settings.fixed_address is None and (answer.outcome is not None or is_split or record is None):
+                return
+            self.has_joined, self.job = True, self.job or (record.job if record else "")
+        if self.rank is not None and answer.rank != self.rank:
+            self._logs.append(f"Another node has replaced this one as node {self.rank}")
+            self.rank = self._grant = None
+        else:
+            # A grant from a replaced node 0 that has no lease must not displace a node of the running job.
+            self.rank, self._grant = answer.rank, answer.grant if answer.lease_number else None
+        self.outcome = answer.outcome
+
+    def _describe(self, problem: str, launch: str) -> str:
+        fix = "--checkpoint-dir" if self._settings.fixed_address is None else "--master-port"
+        return (
+            f"{problem} ({launch or 'a separate lighthouse'}), but this node has {self._settings.launch}. "
+            f"Use the same command on all nodes of a job, and another {fix} for each job."
+        )
+
+    def _note_conflict(
+        self, text: str, outcome: OutcomeView | None, now: float, *, is_urgent: bool = False
+    ) -> None:
+        self._conflict, self._conflict_since = text, inf if outcome else min(self._conflict_since, now)
+        if is_urgent or now - self._conflict_since >= CONFLICT_S:
+            self.error = UsageError(text)
+
+    # --- effects
+
+    def step(self, now: float) -> list[Effect]:
+        if gap_s := self._suspensions.tick(now):
+            self._seen_at, self._contact_at = self._seen_at + gap_s, self._contact_at + gap_s
+            self._holder_answered_at += gap_s
+            self._waiting_since += gap_s
+        effects = [*self._start(now), *self._ask(now), *self._access(now)]
+        self._check_waiting(now)
+        effects += map(Log, self._logs)
+        self._logs.clear()
+        return effects
+
+    def _start(self, now: float) -> Iterator[Effect]:
+        record, valid_until = self._record, self._valid_until
+        is_fresh = valid_until is None or self._start_at <= now < valid_until - VALID_S / 2
+        if self._needs_start and self.is_serving and is_fresh:
+            known = max(record.epoch if record else 0, self._epoch)
+            self._needs_start, self._started_after_epoch = False, known and known + EPOCH_MARGIN
+            self._epoch = self._started_after_epoch
+            yield StartLighthouse(self._started_after_epoch)
+
+    def _ask(self, now: float) -> Iterator[Effect]:
+        settings, record = self._settings, self._record
+        if now < self._ask_at:
+            return
+        self._ask_at = now + (ASK_S if self.has_joined else FAST_ASK_S)
+        if self._own_address is not None:
+            number = record.number if record is not None and self.is_holder else 0
+            update = LeaseUpdate(settings.token, number, self._valid_until, not self.is_serving)
+            yield Send(self._own_address, update)
+        request = NodeListRequest(
+            settings.token,
+            settings.host,
+            settings.launch,
+            settings.command,
+            settings.job_prefix + (settings.job_id or self.job or (record.job if record else "")),
+            self._presence,
+            settings.node_count,
+            settings.rank is not None,
+            self.rank if settings.rank is None else settings.rank,
+            self._grant,
+            self._directory,
+            self._has_seen_holder,
+            max(0.0, now - self._contact_at) if self.answer else 0.0,
+            self._epoch,
+            0 if self.has_joined else settings.unnamed_nodes,
+        )
+        if self.address is not None:
+            yield Send(self.address, request)
+        visited = [self._own_address, settings.fixed_address if self.is_serving else None]
+        if record is not None and self._is_ours(record) and not record.is_released:
+            visited.append(parse_address(record.address))
+        for address in dict.fromkeys(visited):
+            if address is not None and address != self.address:
+                yield Send(address, request._replace(presence=Presence.VISITING, rank=None))
+
+    def _access(self, now: float) -> Iterator[Effect]:
+        if not self._directory or self._accessed_at is not None:
+            return
+        is_confirmed = now - self._holder_answered_at < 2 * ASK_S + FAST_READ_S
+        if self.is_holder and self.is_serving:
+            if now >= self._access_at and not self._settings.is_alone:
+                yield self._begin_access(self._next_record(), RENEW_S, now)
+        elif self._should_contend(now) and now >= self._contend_at:
+            self._contend_at = now + RENEW_S
+            yield self._begin_access(self._next_record(), RENEW_S, now)
+        elif now >= self._access_at + (READ_S if is_confirmed else 0.0):
+            yield self._begin_access(None, FAST_READ_S, now)
+
+    def _begin_access(self, record: LeaseRecord | None, interval_s: float, now: float) -> AccessLease:
+        self._accessed_at, self._writing, self._access_at = now, record, now + interval_s
+        return AccessLease(self._directory, record)
+
+    def _should_contend(self, now: float) -> bool:
+        record, settings = self._record, self._settings
+        if not self._has_read or self._presence is not Presence.PRESENT:
+            return False
+        is_newcomer = settings.fixed_address is None and not self.has_joined
+        if not (self.is_serving or is_newcomer):
+            # A spare has nothing to continue once the job has ended.
+            is_needed = self.outcome is None or self.rank is not None
+            if not (record is not None and self._is_ours(record) and self._has_seen_holder and is_needed):
+                return False
+        if record is None or record.is_released:
+            return True
+        if self.is_serving and (record.host, record.address) == (settings.host, str(self._own_address)):
+            return True  # this launcher listens on the holder's port, so the holder has exited
+        lapsed_s = LAPSED_S + (NEWCOMER_DELAY_S if is_newcomer else 0.0)
+        if now - self._seen_at < lapsed_s or now - self._holder_answered_at < UNREACHABLE_S:
+            return False
+        if self.is_serving or is_newcomer:
+            return True
+        is_remembered = record.number - self._contact_number <= RENEWALS_MISSED_MAX
+        return is_remembered and now - self._contact_at >= UNREACHABLE_S
+
+    def _next_record(self) -> LeaseRecord:
+        settings, last = self._settings, self._record or LeaseRecord(0)
+        continues = self._is_ours(last) and (self.is_holder or self.has_joined or last.outcome is None)
+        if not (continues or self.has_joined):
+            self._epoch = 0
+        # Record the margin in advance, in case this launcher uses it and cannot write another record.
+        margin = EPOCH_MARGIN if last.epoch and not self.is_holder else 0
+        return LeaseRecord(
+            last.number + 1,
+            settings.token,
+            settings.host,
+            str(self._own_address or ""),
+            settings.launch,
+            self.job or (last.job if continues else f"run-{settings.token[:12]}"),
+            max(self._epoch, last.epoch + margin if continues else 0),
+            is_shared=self._is_shared,
+            outcome=self.outcome,
+        )
+
+    def _check_waiting(self, now: float) -> None:
+        settings, record, answer = self._settings, self._record, self.answer
+        if self.has_joined:
+            if answer is not None and answer.lease_number and not self._has_seen_holder and self._has_read:
+                if now - self._waiting_since > LAPSED_S:
+                    self._log_once(
+                        f"This node cannot take over if node 0 is lost, because {self._directory} is not "
+                        "shared with node 0. Use a checkpoint directory on a shared file system"
+                    )
+                return
+            self._waiting_since = now
+            is_spare = settings.node_count and self.rank is None
+            if is_spare and now - self._contact_at > settings.timeout_s:
+                self.error = LighthouseUnreachable(f"the lighthouse at {self.address} is unreachable")
+            return
+        if self._conflict_since < inf:
+            waiting_for = f"a conflict to end: {self._conflict}"
+        elif answer is None or now - self._contact_at > UNREACHABLE_S:
+            waiting_for = f"the lighthouse at {self.address}" if self.address else "the lease"
+            waiting_for += f" in {self._directory}" if record is None and not self.address else ""
+        elif answer.outcome is not None:
+            waiting_for = "the previous job in this directory to exit"
+        else:
+            waiting_for = (
+                f"more nodes ({answer.present} of {settings.node_count} so far). Check that "
+                f"{self._directory} is on a file system that all nodes share"
+            )
+        if now - self._waiting_since > settings.timeout_s:
+            self.error = LighthouseUnreachable(
+                f"timed out after {settings.timeout_s:g} s waiting for {waiting_for}"
+            )
+        elif now >= self._log_waiting_at:
+            self._log_waiting_at = now + max(WAITING_LOG_S, (now - self._waiting_since) / 2)
+            self._logs.append(f"Still waiting for {waiting_for}")
+
+    def _log_once(self, text: str) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            self._logs.append(text)

@@ -1,0 +1,327 @@
+"""Performs the I/O of the ``Hosting`` state machine on background threads.
+
+Storage and the lighthouse's process each have their own thread, so that neither a hung disk nor a slow start
+delays the messages to the lighthouse.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+from tempfile import TemporaryDirectory
+
+from msgspec.structs import replace
+
+from procguard.admin.query import Observer
+from procguard.agent.discovery import hosting
+from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
+from procguard.agent.discovery.hosting import Hosting, Settings
+from procguard.agent.plan import digest
+from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
+from procguard.errors import ProcGuardError, UsageError
+from procguard.lighthouse.lease import append_lease, read_lease
+from procguard.report.record import Outcome
+from procguard.report.recorder import Recorder
+from procguard.snapshots.keeper import READY_SUFFIX
+from procguard.snapshots.storage.locations import BucketUrl, locate
+from procguard.system.files import replace_file
+from procguard.system.logs import printable
+from procguard.system.network.addresses import reachable_address
+from procguard.system.threads import JobThread
+from procguard.system.wakeup import Wakeup
+from procguard.transport import address_file
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
+from procguard.wire.codec import try_decode
+from procguard.wire.node_list_messages import NodeListAnswer, Presence
+from procguard.wire.outcome_messages import JobOutcome
+from procguard.wire.protocol import Message
+
+_log = logging.getLogger(__name__)
+
+JOB_KEY_VARIABLE = "PROCGUARD_JOB_KEY"
+RECONNECT_S, UNUSED_S = 1.5, 5.0
+CLOSE_TIMEOUT_S = 3.0
+POLL_S = 0.05
+_OUTCOMES: dict[JobOutcome, Outcome] = {
+    JobOutcome.FINISHED: "finished",
+    JobOutcome.STOPPED: "stopped",
+    JobOutcome.FAILED: "failed",
+}
+
+
+class HostingThread:
+    """Keeps this process and its children connected to the job's lighthouse until ``close``.
+
+    The children find the address file and the directory report through ``os.environ``.
+
+    Args:
+        directory: the checkpoint directory, or empty to learn it from the workers.
+        lighthouse: the lighthouse that this launcher has started at the fixed address. It is closed with
+            this object.
+        local_addr: the address at which other nodes reach this one, if the user has set it.
+        first_port: the first port to try for a lighthouse on this node.
+
+    Attributes:
+        state: the state machine, which other threads may only read.
+        recorder: the job's incidents and report, if it has replicas.
+        on_error: called once, on a background thread, with the error that ``check`` raises.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        directory: str,
+        lighthouse: EmbeddedLighthouse | None = None,
+        *,
+        local_addr: str | None = None,
+        first_port: int = LIGHTHOUSE_PORT,
+    ) -> None:
+        self.state, self.lighthouse = Hosting(settings, directory, time.monotonic()), lighthouse
+        self.node_count = settings.node_count
+        self.on_error: Callable[[Exception], None] | None = None
+        self._settings, self._stack, fixed_address = settings, ExitStack(), settings.fixed_address
+        self._host = local_addr or reachable_address(fixed_address.host if fixed_address else None)
+        # On node 0's host, leave its port to a launcher that replaces it.
+        self._first_port = (
+            fixed_address.port + 2 * can_bind(fixed_address.host) if fixed_address else first_port
+        )
+        self._ports = lighthouse.ports if lighthouse else None
+        self._addresses: list[Address] = []
+        self._connections: dict[Address, tuple[Observer, float]] = {}
+        self._is_closed = False
+        self._inbox: SimpleQueue[Callable[[float], None]] = SimpleQueue()
+        self._wakeup = Wakeup()
+        files = TemporaryDirectory(prefix="procguard_hosting_", ignore_cleanup_errors=True)
+        self._files = Path(self._stack.enter_context(files))
+        self._address_file, self._report = self._files / "lighthouse", self._files / "directory"
+        self._stack.enter_context(set_variable(DIRECTORY_REPORT.name, str(self._report)))
+        if settings.is_alone:
+            self._report.with_suffix(READY_SUFFIX).touch()
+        else:
+            self._stack.enter_context(set_variable(address_file.VARIABLE, str(self._address_file)))
+        named = _Directory(directory, self._report)
+        self.recorder = Recorder(
+            lambda: named.read() or (self.state.answer.directory if self.state.answer else ""),
+            lambda: self.state.is_serving,
+        )
+        self._storage, self._starter = JobThread("procguard-lease"), JobThread("procguard-lighthouse")
+        self._thread = threading.Thread(target=self._run, name="procguard-hosting", daemon=True)
+        self._thread.start()
+
+    def wait_until_joined(self, pause: Callable[[float], None] = time.sleep) -> Address:
+        """Return the lighthouse's address once this launcher is part of the job.
+
+        Raises:
+            UsageError: the address, the directory or the node rank belongs to another job.
+            LighthouseUnreachable: the wait timed out.
+        """
+        while not (self.state.has_joined and self.state.address in self._addresses):
+            self.check()
+            pause(POLL_S)
+        if not self._settings.is_alone:
+            self._stack.enter_context(
+                set_variable(JOB_KEY_VARIABLE, digest([self._settings.launch, self.state.job]))
+            )
+        address = self._addresses[-1]
+        if self.node_count:
+            job_id = self._settings.job_id or self.state.job
+            self.recorder.follow(partial(ZmqMemberTransport, address.host, address.port), job_id)
+        return address
+
+    def check(self) -> None:
+        """Raise the error that keeps this launcher from being part of the job, if there is one."""
+        if self.state.error is not None:
+            raise self.state.error
+
+    def close(self, presence: Presence = Presence.LEAVING, linger_s: float = 0.0) -> None:
+        """Leave the job, stop this node's lighthouse after ``linger_s``, and release the lease."""
+        if self._is_closed:
+            return
+        try:
+            self.recorder.finish(_OUTCOMES.get(self.state.outcome.outcome) if self.state.outcome else None)
+            self._post(partial(self.state.leave, presence))
+            deadline = time.monotonic() + (linger_s if self.state.is_serving else 0.0)
+            while time.monotonic() < deadline:
+                time.sleep(POLL_S)
+        finally:
+            self._is_closed = True
+            self._wakeup.wake()
+            self._thread.join(CLOSE_TIMEOUT_S)
+            self._starter.close(CLOSE_TIMEOUT_S, cancel=True)
+            if self.lighthouse is not None:
+                self.lighthouse.close()
+            self._storage.call(self._release)
+            self._storage.close(CLOSE_TIMEOUT_S)
+            if self._ports is not None:
+                self._ports.close()
+            self._wakeup.close()
+            self._stack.close()
+
+    def _post(self, event: Callable[[float], None]) -> None:
+        self._inbox.put(event)
+        self._wakeup.wake()
+
+    # --- the loop
+
+    def _run(self) -> None:
+        try:
+            while True:
+                is_last = self._is_closed
+                self._turn(time.monotonic())
+                if is_last:
+                    return
+                self._wait()
+        except Exception as error:  # noqa: BLE001 - raised on the main thread by ``check``
+            _log.exception("Internal error; please report this bug")
+            self.state.error = ProcGuardError(f"cannot track the job's lighthouse: {error}")
+        finally:
+            for address, (observer, _) in self._connections.items():
+                # Let the last request reach a lighthouse that is answering.
+                is_answering = time.monotonic() - observer.unanswered_since < hosting.ASK_S
+                (observer.transport if is_answering and address == self.state.address else observer).close()
+
+    def _turn(self, now: float) -> None:
+        self._handle_events(now)
+        for address, (observer, used_at) in list(self._connections.items()):
+            for message in observer.receive(try_decode):
+                if isinstance(message, NodeListAnswer):
+                    self.state.receive(address, message, now)
+            if now - used_at > UNUSED_S:
+                self._connections.pop(address)[0].close()
+        with suppress(OSError):
+            self.state.directory_named(os.fsdecode(self._report.read_bytes()))
+        for effect in self.state.step(now):
+            self._perform(effect, now)
+        with suppress(OSError):
+            self._publish(now)
+        if self.state.error is not None and (on_error := self.on_error) is not None:
+            self.on_error = None
+            on_error(self.state.error)
+
+    def _handle_events(self, now: float) -> None:
+        while not self._inbox.empty():
+            self._inbox.get()(now)
+
+    def _wait(self) -> None:
+        fds, timeout_s = (self._wakeup.fileno(),), self.state.interval_s
+        if (address := self.state.address) is not None and address in self._connections:
+            self._connections[address][0].transport.wait(timeout_s, fds)
+        else:
+            poller = select.poll()
+            poller.register(fds[0], select.POLLIN)
+            poller.poll(1000 * timeout_s)
+        self._wakeup.clear()
+
+    def _publish(self, now: float) -> None:
+        """Write the files that this node's other processes read. A cleaner may have deleted them."""
+        address, ready = self.state.address, self._report.with_suffix(READY_SUFFIX)
+        self._files.mkdir(0o700, exist_ok=True)
+        if address is not None and (self._addresses[-1:] != [address] or not self._address_file.exists()):
+            addresses = [*(each for each in self._addresses if each != address), address]
+            replace_file(
+                self._address_file,
+                address_file.encode_addresses((each.host, each.port) for each in addresses),
+            )
+            self._addresses = addresses
+        if not ready.exists() and self.state.may_train(now):
+            ready.touch()
+
+    def _perform(self, effect: hosting.Effect, now: float) -> None:
+        if isinstance(effect, hosting.Send):
+            self._send(effect.address, effect.message, now)
+        elif isinstance(effect, hosting.Log):
+            _log.warning("%s", printable(effect.text))
+        elif self._is_closed:
+            return
+        elif isinstance(effect, hosting.AccessLease):
+            self._storage.call(partial(self._access, effect))
+        else:
+            self._starter.call(partial(self._start, effect.after_epoch))
+
+    def _send(self, address: Address, message: Message, now: float) -> None:
+        if address in self._connections:
+            observer = self._connections[address][0]
+        else:
+            observer = Observer(
+                ZmqMemberTransport(address.host, address.port, follows_moves=False), RECONNECT_S
+            )
+        self._connections[address] = observer, now
+        observer.send(message)
+
+    # --- blocking effects
+
+    def _access(self, effect: hosting.AccessLease) -> None:
+        record = effect.record
+        try:
+            directory = locate(effect.directory)
+            if record is not None and not record.address:
+                self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
+                record = replace(record, address=str(Address(self._host, self._ports.port)))
+            newest = read_lease(directory) if record is None else append_lease(directory, record)
+        except (OSError, ValueError, UsageError) as error:
+            self._post(partial(self.state.storage_failed, getattr(error, "strerror", "") or str(error)))
+        else:
+            self._post(partial(self.state.stored, newest))
+
+    def _release(self) -> None:
+        self._handle_events(time.monotonic())
+        if (effect := self.state.release()) is None:
+            return
+        if isinstance(locate(effect.directory), BucketUrl) or os.path.isdir(effect.directory):
+            self._access(effect)
+
+    def _start(self, after_epoch: int) -> None:
+        assert self._ports is not None
+        if self.lighthouse is not None:
+            self.lighthouse.close()
+        try:
+            settings = self._settings
+            self.lighthouse = EmbeddedLighthouse(self._ports, settings.token, settings.launch, after_epoch)
+        except ProcGuardError as error:
+            self.lighthouse = None
+            self._post(partial(self.state.lighthouse_failed, str(error)))
+
+
+class _Directory:
+    """The checkpoint directory that the workers have named in ``report``, or else that of the launcher."""
+
+    def __init__(self, default: str, report: Path) -> None:
+        self._directory, self._report = default, report
+
+    def read(self) -> str:
+        with suppress(OSError):
+            self._directory = os.fsdecode(self._report.read_bytes())
+        return self._directory
+
+
+@contextmanager
+def recording(directory: str, is_writer: Callable[[], bool]) -> Iterator[Recorder]:
+    """Yield a recorder for the workers that are started within this context."""
+    with ExitStack() as stack:
+        if not isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
+            files = TemporaryDirectory(prefix="procguard_report_", ignore_cleanup_errors=True)
+            report = Path(stack.enter_context(files), "directory")
+            report.with_suffix(READY_SUFFIX).touch()
+            stack.enter_context(set_variable(DIRECTORY_REPORT.name, str(report)))
+        yield stack.enter_context(closing(Recorder(_Directory(directory, report).read, is_writer)))
+
+
+@contextmanager
+def set_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable for the processes that are started within this context."""
+    before, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = before

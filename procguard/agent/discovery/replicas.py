@@ -1,0 +1,104 @@
+"""Connects a job with ``--replicas`` to its embedded lighthouse, which node 0 starts if it has an address."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable
+from uuid import uuid4
+
+from procguard.agent.discovery.embedded_lighthouse import (
+    EmbeddedLighthouse,
+    Locked,
+    PortPair,
+    bind_address,
+    warn_off,
+)
+from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
+from procguard.agent.discovery.hosting_thread import HostingThread
+from procguard.agent.plan import JobPlan, describe_launch, digest
+from procguard.client.options import DEFAULT_JOB
+from procguard.env import LIGHTHOUSE_PORT, Address
+from procguard.errors import UsageError
+from procguard.lighthouse.lease import read_lease
+from procguard.report.console.launch import LaunchConsole
+from procguard.snapshots.storage.locations import locate
+from procguard.system.network.addresses import LOOPBACK
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+
+
+def start_hosting(plan: JobPlan, console: LaunchConsole) -> HostingThread:
+    """Start the lighthouse if this is node 0 of a job with a fixed address, and start tracking it."""
+    settings, lighthouse = _settings(plan), None
+    if (address := settings.fixed_address) is not None and plan.node_rank == 0:
+        lighthouse = _start_at(address, plan, settings)
+        address = Address(address.host, lighthouse.ports.port)
+        settings = settings._replace(fixed_address=address, hosts_fixed_address=True)
+        if plan.max_nodes > 1 and not plan.checkpoint_dir:
+            console.remark(DEPENDS_ON_NODE_0)
+    first_port = plan.master_port or LIGHTHOUSE_PORT
+    return HostingThread(
+        settings, plan.checkpoint_dir, lighthouse, local_addr=plan.local_addr, first_port=first_port
+    )
+
+
+def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeView | None:
+    """If this node's launch has already finished, wait for its nodes to exit, and return its outcome.
+
+    Only for a job with ``is_named_launch``. Any other node that arrives after the end starts another run.
+    """
+    launch, directory = _settings(plan).launch, locate(plan.checkpoint_dir)
+    number, renewed_at = -1, 0.0
+    while True:
+        try:
+            record = read_lease(directory)
+        except OSError:
+            return None  # reported when this node tries to join
+        if record is None or record.launch != launch or not has_finished(record.outcome):
+            return None
+        if record.number != number:
+            number, renewed_at = record.number, time.monotonic()
+        if record.is_released or time.monotonic() - renewed_at > 2 * LAPSED_S:
+            return record.outcome
+        pause(RENEW_S)
+
+
+def has_finished(outcome: OutcomeView | None) -> bool:
+    return outcome is not None and outcome.outcome is JobOutcome.FINISHED
+
+
+def _settings(plan: JobPlan) -> Settings:
+    nodes, directory = plan.max_nodes, plan.checkpoint_dir
+    address = Address(plan.master_addr, plan.master_port or LIGHTHOUSE_PORT) if plan.master_addr else None
+    job_id = "" if plan.run_id == DEFAULT_JOB else plan.run_id
+    launch_id = plan.launch_id if nodes == 1 else plan.given_launch_id
+    options = f"--replicas {plan.replicas} --nnodes {nodes}"
+    return Settings(
+        uuid4().hex,
+        socket.gethostname(),
+        describe_launch(options, job_id, launch_id, address, plan.script, directory),
+        digest([os.getcwd(), directory, *plan.script]),
+        "",
+        plan.run_id,
+        nodes,
+        plan.node_rank,
+        address,
+        is_alone=nodes == 1,
+        unnamed_nodes=nodes if address and not (job_id or launch_id) else 0,
+    )
+
+
+def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLighthouse:
+    is_alone, port = plan.max_nodes == 1, address.port
+    bind = LOOPBACK if is_alone else "::" if bind_address(address.host) == "::" else "0.0.0.0"
+    try:
+        ports = PortPair.first_free(bind, port) if is_alone and not plan.master_port else PortPair(bind, port)
+    except OSError as error:
+        if isinstance(error, Locked) and not is_alone:
+            warn_off(address, settings.launch, settings.command)
+        raise UsageError(
+            f"cannot start the job's lighthouse: port {port} or {port + 1} is in use. Choose "
+            "another --master-port on all nodes, or use a running lighthouse with --rdzv-endpoint HOST:PORT."
+        ) from None
+    return EmbeddedLighthouse.on_new_ports(ports, settings.token, settings.launch)

@@ -1,0 +1,125 @@
+"""Tells the console and the report what happens to a group's workers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from signal import SIGABRT
+
+from procguard.agent.group.machine import RoundCanceled
+from procguard.agent.hangs.liveness import SharedDetector
+from procguard.agent.plan import UNLIMITED_RESTARTS
+from procguard.agent.spec import Diagnosis, ProcessFailure
+from procguard.agent.workers.hook import WorkerHook
+from procguard.agent.workers.results import RoundState, root_cause
+from procguard.errors import ReplicaGroupLost
+from procguard.report.console.events import Diagnosed, Interrupted, Raised, Started, Stepped
+from procguard.report.console.launch import LaunchConsole, log_lines
+from procguard.report.console.wording import Line, counted, event_line, on_hosts, predicate
+from procguard.system.proc import process_name
+from procguard.wire.rendezvous_messages import CancelKind
+
+
+class EventReporter:
+    """Reports at most one interruption per attempt. Use it only from the agent's main thread."""
+
+    def __init__(
+        self, console: LaunchConsole, state: RoundState, hangs: SharedDetector, hook: WorkerHook
+    ) -> None:
+        self._console, self._state, self._hangs, self._hook = console, state, hangs, hook
+        self._is_interrupted = False
+        self._exit_summary = ""
+        """The diagnosis that would add nothing to the last failure's exit status."""
+
+    def poll(self) -> None:
+        for fields in self._hook.take_errors():
+            # A rank raises ReplicaGroupLost because another rank has failed, which is the event to report.
+            if (error := Raised(*fields)).kind != ReplicaGroupLost.__name__:
+                self._console.add(error)
+        with self._hangs as detector:
+            step, idle_s = None if self._is_interrupted else detector.last_step, detector.idle_s
+        self._console.add(None if step is None else Stepped(step, idle_s))
+
+    def starting(self) -> None:
+        round_, self._is_interrupted = self._state.round, False
+        hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
+        self._console.add(
+            Started(
+                round_.number - 1, round_.restart_count, None if limit == UNLIMITED_RESTARTS else limit, hosts
+            )
+        )
+
+    def running(self) -> None:
+        state = self._state
+        own, total = len(state.group.workers), sum(node.local_world_size for node in state.round.nodes)
+        workers = counted(own, "worker") if own == total else f"{own} of {total} workers"
+        self._console.open(
+            f"Running {state.group.spec.get_entrypoint_name()} with {workers} on {state.hostname}"
+        )
+
+    def hung(self, text: str, details: str, culprits: Sequence[int]) -> None:
+        by_name = self._hosts()
+        by_rank = [
+            by_name[node.name] for node in self._state.round.nodes for _ in range(node.local_world_size)
+        ]
+        hosts = sorted({host for rank, host in enumerate(by_rank) if rank in culprits})
+        with self._hangs as detector:
+            idle_s = detector.overdue_s
+        self._interrupt(Interrupted(text, None, hosts, is_hang=True, details=details, undetected_s=idle_s))
+
+    def canceled(self, event: RoundCanceled) -> None:
+        """Report that another node has ended the attempt."""
+        host, kind = self._hosts().get(event.node), event.kind
+        self._interrupt(
+            Interrupted(
+                event.why.replace(event.node, host) if host else event.why,
+                None,
+                [host] if host else [],
+                is_failure=kind is not CancelKind.OTHER,
+                awaits_diagnosis=kind.is_worker_failure,
+                has_node_left=kind is CancelKind.NODE_LEFT,
+            )
+        )
+
+    def failed(self) -> None:
+        """Report the first failure among this node's workers, which have all exited."""
+        if self._is_interrupted or not (failures := list(self._state.failures().values())):
+            return
+        first = root_cause(failures)
+        what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
+        text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
+        self._interrupt(Interrupted(text, None, [first.hostname], awaits_diagnosis=True))
+        self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
+        if self._console.errors.has_printed(first.message):  # which replaces the list of all failures
+            log_lines(_crash_lines(failures))
+
+    def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
+        if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
+            is_known = diagnosis.summary == self._exit_summary
+            self._console.add(Diagnosed("" if is_known else diagnosis.summary, diagnosis.hosts))
+
+    def end(self, *, has_error_report: bool) -> None:
+        self.poll()
+        self._console.flush(has_error_report=has_error_report)
+
+    def _interrupt(self, event: Interrupted) -> None:
+        if not self._is_interrupted:
+            self.poll()
+            self._is_interrupted, self._exit_summary = True, ""
+            self._console.add(event._replace(step=self._hangs.last_step))
+
+    def _hosts(self) -> dict[str, str]:
+        """Return the host of each node by its name, which is a ``process_name`` in ProcGuard's rendezvous."""
+        round_, own = self._state.round, process_name(os.getpid())
+        has_suffixes = round_.nodes[round_.group_rank].name == own
+        suffixes = own.removeprefix(self._state.hostname).count("-") if has_suffixes else 0
+        return {node.name: node.name.rsplit("-", suffixes)[0] for node in round_.nodes}
+
+
+def _crash_lines(failures: Sequence[ProcessFailure]) -> list[Line]:
+    """Name the ranks that died without a message. Gloo and NCCL abort a rank that has only lost a peer."""
+    return [
+        event_line(None, f"In addition, rank {each.rank} ({each.hostname}) {predicate(each.text)}")
+        for each in failures
+        if each.exitcode < 0 and not (each.exitcode == -SIGABRT or each.message or each.ended_by_agent)
+    ]

@@ -1,0 +1,426 @@
+"""``GroupLoop``: runs one group's workers until they succeed or fail permanently.
+
+``run`` feeds queued events to the state machine in ``machine``, and performs the resulting effects.
+Background threads make the blocking rendezvous calls, and enqueue worker exits, cancellations and signals.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import time
+from dataclasses import replace
+from math import inf
+from queue import Empty, Queue
+from uuid import uuid4
+
+from procguard.agent.checks.hardware import Hardware
+from procguard.agent.checks.node import NodeChecks, find_job
+from procguard.agent.checks.readiness import Readiness
+from procguard.agent.discovery.hosting_thread import recording
+from procguard.agent.discovery.torch_rendezvous import TorchRendezvous
+from procguard.agent.group import machine
+from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind, Phase
+from procguard.agent.group.monitor import WorkerMonitor
+from procguard.agent.group.rendezvous_calls import RendezvousCalls
+from procguard.agent.group.runner import WorkerRunner
+from procguard.agent.hangs.investigator import Stall
+from procguard.agent.hangs.liveness import Hang, SharedDetector
+from procguard.agent.link import STDERR_FD, GroupLink
+from procguard.agent.plan import JobPlan
+from procguard.agent.spec import (
+    DEFAULT_ROLE,
+    Diagnosis,
+    RunResult,
+    WorkerGroup,
+    WorkerSpec,
+    WorkerState,
+)
+from procguard.agent.workers.environment import assign_ranks
+from procguard.agent.workers.event_lines import EventLines
+from procguard.agent.workers.logs import DefaultLogsSpecs
+from procguard.agent.workers.preparation import Preparation
+from procguard.agent.workers.processes import local_rank_of
+from procguard.agent.workers.results import RoundState
+from procguard.agent.workers.run_record import RunRecord, open_run_directory
+from procguard.agent.workers.safe_packages import preloaded
+from procguard.agent.workers.standby import Standby
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.client.rendezvous.rounds import Round
+from procguard.client.rendezvous.standalone import StandaloneRendezvous
+from procguard.env import CHECKPOINT_DIR
+from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
+from procguard.exit_codes import DONE, FAILED
+from procguard.process.events import WorkerEnded, WorkerStarted
+from procguard.process.exits import ExitKind, Stop, StopReason
+from procguard.process.stop_signals import stop_signals
+from procguard.system.signals import signal_name, signal_number
+from procguard.wire.messages import LeaveReason
+
+_log = logging.getLogger(__name__)
+
+WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
+SAVE_DELAY_S = 5.0
+"""A node that has waited this long for a round writes its newest snapshot to disk."""
+_STATUS_BY_EXIT_KIND = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
+
+
+class GroupLoop:
+    """Starts, monitors and restarts the workers that ``spec`` describes.
+
+    Args:
+        standby: The standby that this node started as a spare, if any.
+    """
+
+    def __init__(
+        self, plan: JobPlan, spec: WorkerSpec, link: GroupLink, standby: Standby | None = None
+    ) -> None:
+        self.diagnosis = Diagnosis()
+        """The root cause across all nodes, after a failed run."""
+        self._plan, self._link, self._console, self._standby = plan, link, link.console, standby
+        self._logs, self._preload = plan.logs_specs or DefaultLogsSpecs(), preloaded(plan.warm_restart)
+        has_log_dir = _run_directory_specs(self._logs).log_dir not in (None, os.devnull)
+        if plan.on_agent_death == "keep" and not (plan.run_id and has_log_dir):
+            raise UsageError(
+                "--on-agent-death keep requires --rdzv-id and --log-dir to find the workers again"
+            )
+        self._rendezvous = spec.rdzv_handler
+        if hasattr(spec.rdzv_handler, "next_rendezvous"):
+            self._rendezvous = TorchRendezvous(spec.rdzv_handler, spec.local_world_size, spec.max_restarts)
+        self._run_id = self._rendezvous.run_id if self._rendezvous else plan.run_id
+        self._run_id = self._run_id or f"run-{uuid4().hex[:12]}"
+        self._stop_signals, self._forwarded_signals = handled_signals(plan)
+        self._hangs = SharedDetector(plan.progress_timeout, allow_rollback=bool(plan.replicas))
+        self._readiness = Readiness(plan.node_check, plan.node_check_timeout, link.environment)
+        self._state, self._machine = RoundState(WorkerGroup(spec)), GroupMachine(plan)
+        self._inbox: Queue[object] = Queue()
+        self._outcome: Outcome | None = None
+        self._save_at = inf
+        self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+
+    @property
+    def outcome_text(self) -> str:
+        """The reason the run finished."""
+        return self._outcome.text if self._outcome else ""
+
+    @property
+    def failure_message(self) -> str:
+        """The reason for the job's failure, which may refer to another node. Empty if none is known."""
+        return self._calls.failure_reason or self._machine.refusal
+
+    @property
+    def restart_count(self) -> int:
+        """The number of restarts caused by worker failures on any node."""
+        return self._state.round.restart_count
+
+    @property
+    def finished(self) -> set[int]:
+        """The global ranks that succeeded in the last round."""
+        return {self._state.group.workers[local_rank].global_rank for local_rank in self._state.finished}
+
+    def get_worker_group(self, role: str = DEFAULT_ROLE) -> WorkerGroup:
+        """Return this node's workers, with their ranks and state."""
+        return self._state.group
+
+    def run(self, role: str = DEFAULT_ROLE) -> RunResult:
+        """Run the workers until they succeed or the restart limit is reached.
+
+        Raises:
+            SignalException: The agent received a stop signal and stopped its workers.
+            UsageError: The workers cannot be started.
+            NodeUnfit: This node cannot run the workers.
+            ProcGuardError: The rendezvous failed.
+        """
+        with contextlib.ExitStack() as stack:
+            record = self._open(stack)
+            with stop_signals(self._on_signal, self._stop_signals | self._forwarded_signals):
+                self._link.receive_signals(self._on_signal)
+                self._begin(record)
+                while self._outcome is None:
+                    self._monitor.check(
+                        is_round_active=self._machine.phase in (Phase.RUNNING, Phase.FINISHED)
+                    )
+                    self._link.report(self._state.round.number, self._hangs.last_step)
+                    timeout_s = min(self._hangs.interval_s, self._log_long_wait(), self._save_if_waiting())
+                    event = None
+                    with contextlib.suppress(Empty):
+                        event = self._inbox.get(timeout=timeout_s)
+                    self._observe()
+                    self._handle(event)
+                self._finish(self._outcome)
+            return self._result(self._outcome)
+
+    # --- setup and shutdown ---
+
+    def _open(self, stack: contextlib.ExitStack) -> RunRecord | None:
+        """Create the agent's components. Return the saved state of a previous agent that crashed, if any."""
+        plan, state, spec, post = self._plan, self._state, self._state.group.spec, self._inbox.put
+        self._directory, record = stack.enter_context(
+            open_run_directory(
+                _run_directory_specs(self._logs),
+                self._run_id,
+                lambda: self._machine.state is WorkerState.FAILED,
+            )
+        )
+        directory = self._directory.path if self._directory else None
+        common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
+        console_fd = self._link.streams[STDERR_FD] if spec.event_log_handler == "console" else None
+        events = self._events = EventLines(directory, console_fd, common)
+        stack.callback(events.close)
+        if not self._link.replica:
+            self._console.recorder = stack.enter_context(
+                recording(
+                    str(CHECKPOINT_DIR.read(self._link.environment) or ""),
+                    is_writer=lambda: state.round.number > 0 and state.round.group_rank == 0,
+                )
+            )
+        exchange_values = getattr(self._rendezvous, "exchange_values", None)
+        self._monitor = WorkerMonitor(
+            plan, state, self._hangs, directory, exchange_values, events, post, self._link, stack
+        )
+        preparation = Preparation(
+            spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
+        )
+        self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
+        if self._preload is not None:
+            self._runner.use_standby(self._standby, self._preload, stack)
+        return record
+
+    def _begin(self, record: RunRecord | None) -> None:
+        event: machine.Event = machine.Ready()
+        if record and (running := self._runner.adopt(record)):
+            self._monitor.begin_round()
+            self._monitor.reporter.running()
+            event = machine.Adopted(record.round, running)
+        elif record:
+            while not self._inbox.empty():  # discard exit events from the previous agent's workers
+                self._inbox.get()
+        rendezvous = self._rendezvous or StandaloneRendezvous(
+            self._run_id,
+            self._state.group.spec.local_world_size,
+            self._state.group.spec.max_restarts,
+            name=self._state.hostname,
+            first_round=record.round.number + 1 if record else 1,
+            restart_count=self.restart_count,
+        )
+        self._calls = RendezvousCalls(
+            rendezvous, self._readiness, self._inbox.put, self._events, self._node_checks()
+        )
+        self._step(event)
+
+    def _node_checks(self) -> NodeChecks | None:
+        plan, commands = self._plan, self._readiness.commands
+        if not plan.builtin_checks:
+            return None
+        hardware = Hardware(self._link.environment, plan.nproc_per_node, commands, plan.node_check_timeout)
+        rendezvous = self._rendezvous if isinstance(self._rendezvous, LighthouseRendezvous) else None
+        job, investigator = find_job(rendezvous, self._link), self._monitor.investigator
+        return NodeChecks(hardware, commands, job, rendezvous, investigator.lacks_culprit)
+
+    def _finish(self, outcome: Outcome) -> None:
+        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._runner.snapshots.stop_requested
+        has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
+        self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
+        if outcome.ending is OutcomeKind.FAILED:
+            is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
+            self.diagnosis = self._monitor.investigator.conclude(wait=is_known_to_all)
+            self._monitor.reporter.diagnosed(self.diagnosis, is_final=True)
+        self._events.status(self._machine.state.name, reason=outcome.text)
+        self._runner.snapshots.before_leaving()
+        self._calls.end(outcome)
+        self._runner.output.end_round()
+        self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
+        self._console.is_stopped = outcome.signal is not None
+        is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
+        self._console.has_left = is_alone and self._plan.max_nodes > 1
+        self._console.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
+
+    def _result(self, outcome: Outcome) -> RunResult:
+        if outcome.signal is not None:
+            raise SignalException(f"received {signal_name(outcome.signal)}", outcome.signal)
+        if outcome.ending is OutcomeKind.NOT_STARTED:
+            raise UsageError(outcome.text)
+        if outcome.ending is OutcomeKind.NO_RESOURCES:
+            raise NodeUnfit(f"this node is leaving the job: {outcome.text}")
+        if self._calls.error is not None:
+            raise self._calls.error
+        result = self._state.result(self._machine.state)
+        for rank in result.failures.keys() - set(self.diagnosis.culprits) if self.diagnosis.culprits else ():
+            result.failures[rank] = replace(result.failures[rank], is_secondary=True)
+        for worker in self._state.group.workers:
+            if worker.global_rank in result.return_values:
+                result.return_values[worker.global_rank] = self._runner.preparation.result(worker.local_rank)
+        return result
+
+    def _log_long_wait(self) -> float:
+        """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
+        now, awaited = time.monotonic(), self._runner.describe_pending_stop()
+        if self._machine.phase is Phase.JOINING and self._calls.is_joining:
+            awaited = f"a round of run {self._run_id!r} ({self._calls.wait_reason()})"
+        if not awaited:
+            self._log_wait_at = now + WAIT_LOG_DELAY_S
+        elif now >= self._log_wait_at:
+            self._log_wait_at = now + WAIT_LOG_INTERVAL_S
+            _log.warning("Still waiting for %s", awaited)
+        return self._log_wait_at - now
+
+    def _save_if_waiting(self) -> float:
+        """Save the newest snapshot if no round forms. Return the seconds until the next check is due."""
+        if self._machine.phase is not Phase.JOINING:
+            return inf
+        if (left_s := self._save_at - time.monotonic()) > 0:
+            return left_s
+        self._save_at = inf
+        self._runner.snapshots.save()
+        return inf
+
+    def _write_record(self) -> None:
+        if self._directory and self._plan.on_agent_death == "keep":
+            self._directory.write(RunRecord(self._run_id, self._state.round, self._state.finished))
+
+    # --- events ---
+
+    def _on_signal(self, number: int) -> None:
+        """Runs on the signal-handling thread."""
+        if number in self._forwarded_signals:
+            self._runner.workers.signal(number)
+        else:
+            self._inbox.put(machine.Signaled(number))
+
+    def _handle(self, event: object) -> None:
+        match event:
+            case WorkerStarted():
+                worker = self._state.group.workers[local_rank_of(event.worker_id)]
+                worker.id = event.pid
+                self._events.status("START", worker)
+                self._monitor.reporter.running()
+            case WorkerEnded():
+                worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
+                self._state.record_exit(worker.local_rank, exit_, event.at)
+                status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
+                self._events.status(
+                    status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text
+                )
+                self._step(machine.WorkerExited(worker.local_rank, exit_))
+                self._write_record()
+            case Hang():
+                self._handle(self._monitor.on_hang(event, self._runner.workers))
+            case Stall() if self._machine.phase is Phase.RUNNING:
+                self._handle(self._monitor.on_stall(event))
+            case machine.Joined():
+                self._step(machine.Joined(event.round, self._reset_hang_detection(event.round)))
+            case machine.WorkersStopped():
+                self._monitor.record_exits()
+                if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
+                    self._monitor.reporter.failed()
+                self._step(event)
+            case machine.Signaled():
+                self._console.stop(event.number)
+                self._step(event)
+            case Diagnosis():
+                self._monitor.reporter.diagnosed(event)
+            case _ if isinstance(event, machine.Event):
+                self._step(event)
+
+    def _observe(self) -> None:
+        """Tell the state machine about the round, and the hang detector whether a restart is allowed."""
+        snapshots = self._runner.snapshots
+        with self._hangs as detector:
+            has_stepped, steps = detector.last_step is not None, detector.steps
+        self._machine.observed = machine.Observed(
+            has_stepped,
+            steps.stalled_count_after_failure,
+            steps.high_water_mark,
+            has_snapshot=not self._machine.needs_snapshot or snapshots.has_saved(has_stepped=has_stepped),
+            is_stop_requested=snapshots.stop_requested,
+            has_job_ended=self._link.has_job_ended,
+        )
+        with self._hangs as detector:
+            detector.restart_obstacle = self._machine.restart_obstacle or self._missing_evidence()
+
+    def _missing_evidence(self) -> str:
+        """Return why workers that only seem to hang cannot be told from those that do, or an empty string."""
+        if not self._plan.diagnosis:
+            return "--diagnosis is off"
+        if isinstance(self._rendezvous, TorchRendezvous) and len(self._state.round.nodes) > 1:
+            return "this --rdzv-backend does not report the progress of other nodes"
+        return ""
+
+    def _reset_hang_detection(self, round_: Round) -> int:
+        """Return the number of consecutive restarts that reached no new step."""
+        group = self._state.group
+        ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
+        next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
+        self._monitor.liveness.begin_round()
+        with self._hangs as detector:
+            return detector.begin_round(round_.restart_count, ranks, next_ranks)
+
+    def _step(self, event: machine.Event) -> None:
+        for effect in self._machine.step(event):
+            self._perform(effect)
+        self._state.group.state = self._machine.state
+
+    # --- effects ---
+
+    def _perform(self, effect: machine.Effect) -> None:
+        match effect:
+            case machine.Join():
+                self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+                self._save_at = time.monotonic() + SAVE_DELAY_S
+                self._monitor.hook.end_round()
+                self._calls.join()
+            case machine.StartWorkers():
+                self._start(effect.round)
+            case machine.StopWorkers():
+                self._stop(effect)
+            case machine.KillWorkers():
+                self._runner.workers.kill(
+                    Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
+                )
+            case machine.ReportFailure():
+                self._calls.report_failure(effect.text, effect.kind)
+            case machine.ShowCancellation():
+                self._monitor.reporter.canceled(effect.event)
+            case machine.Leave():
+                self._runner.snapshots.before_leaving()
+                self._calls.leave()
+            case machine.AwaitOthers():
+                self._monitor.record_exits()
+                self._calls.await_others(self._plan.exit_barrier_timeout)
+            case machine.Log():
+                _log.info("%s", effect.text)
+            case machine.End():
+                self._outcome = effect.outcome
+
+    def _start(self, round_: Round) -> None:
+        self._runner.begin_round(round_)
+        self._monitor.begin_round()
+        self._link.set_stop_reason(None)
+        self._write_record()
+        self._runner.start(self._calls.worker_environment, self._monitor.liveness.worker_environment)
+
+    def _stop(self, stop: machine.StopWorkers) -> None:
+        began_at = time.time()
+        self._monitor.investigator.capture_before_stop(self._state.pids, stop.kind)
+        self._state.record_stop_time(time.time())
+        self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
+        self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+        self._runner.stop(stop, began_at)
+
+
+def _run_directory_specs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
+    """Return the ``DefaultLogsSpecs`` that determine the run directory.
+
+    torch's ``LogsSpecs`` has no notion of a run directory, so the defaults are used in its place.
+    """
+    return DefaultLogsSpecs() if hasattr(logs, "reify") else logs
+
+
+def handled_signals(plan: JobPlan) -> tuple[set[int], set[int]]:
+    """Return the signals that stop the launcher, and those that it only forwards to the workers."""
+
+    def parse(option: str, names: str) -> set[int]:
+        return {signal_number(name.strip(), option) for name in names.split(",") if name.strip()}
+
+    return parse("signals_to_handle", plan.signals_to_handle), parse("forward_signals", plan.forward_signals)

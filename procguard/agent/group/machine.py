@@ -1,0 +1,497 @@
+"""Decides when a group's workers start, stop and restart. Does no I/O.
+
+``loop`` passes *events* to ``GroupMachine.step``, and performs the *effects* that it returns. Every limit on
+restarts is here, except that the rendezvous counts the failures of all nodes toward ``--max-restarts``.
+
+A *round* is one attempt to run the workers, beginning with a rendezvous of the nodes. If one worker fails,
+all workers restart in a new round. They also restart if the round is *canceled*, which happens when a node
+joins or leaves, or when another node's workers fail. Cancellation does not count as a local failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from signal import SIGTERM
+from typing import NamedTuple
+
+from procguard.agent.group.restarts import RestartBudget
+from procguard.agent.plan import UNLIMITED_RESTARTS, JobPlan
+from procguard.agent.spec import WorkerState
+from procguard.client.rendezvous.rounds import Round
+from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
+from procguard.process.exits import Exit, ExitKind
+from procguard.wire.rendezvous_messages import CancelKind
+
+
+class Phase(Enum):
+    JOINING = auto()
+    """Waiting for the rendezvous to complete."""
+    RUNNING = auto()
+    STOPPING = auto()
+    FINISHED = auto()
+    """All local workers have succeeded. A failure on another node can still cause a restart."""
+    ENDED = auto()
+    """The terminal state, in which all events are ignored."""
+
+
+class OutcomeKind(Enum):
+    SUCCEEDED = auto()
+    FAILED = auto()
+    """Workers failed and will not be restarted."""
+    UNFIT = auto()
+    """This node leaves the job, because it failed a health check or a worker reported it as unusable."""
+    SIGNALED = auto()
+    NOT_STARTED = auto()
+    """The workers cannot be started, and a restart would not help."""
+    NO_RESOURCES = auto()
+    """The workers cannot be started because of a problem on this node, such as a full disk."""
+    RENDEZVOUS_FAILED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of a run. ``signal`` is the signal that stopped the agent, if any."""
+
+    ending: OutcomeKind
+    text: str = ""
+    signal: int | None = None
+
+
+class Observed(NamedTuple):
+    """What the loop knows about the current round. It updates this before each event."""
+
+    has_stepped: bool = False
+    stalled_restarts_on_failure: int = 0
+    """The most that the next ``Joined.stalled_restarts`` would be if the workers failed now."""
+    highest_step: int = -1
+    has_snapshot: bool = True
+    is_stop_requested: bool = False
+    """Whether the workers have announced that they are exiting on request."""
+    has_job_ended: bool = False
+
+
+# --- events ---
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The agent has started, and there are no workers to adopt from a crashed agent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """The result of a successful ``Join``. ``stalled_restarts`` in a row have reached no new step."""
+
+    round: Round
+    stalled_restarts: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Adopted:
+    """This agent adopted the workers of a crashed agent. ``running`` holds the live local ranks."""
+
+    round: Round
+    running: frozenset[int]
+
+
+@dataclass(frozen=True, slots=True)
+class NotJoined:
+    """The result of a failed ``Join``. If the job had already ended, ``ending`` is the job's outcome."""
+
+    why: str
+    ending: OutcomeKind = OutcomeKind.RENDEZVOUS_FAILED
+
+
+@dataclass(frozen=True, slots=True)
+class NotStarted:
+    """A worker could not be started."""
+
+    why: str
+    ending: OutcomeKind = OutcomeKind.NOT_STARTED
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerExited:
+    """A worker has exited."""
+
+    local_rank: int
+    exit: Exit
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerHangs:
+    """A worker is alive but has exceeded a timeout.
+
+    If it is in uninterruptible sleep (D state), it cannot release its devices, so no restart is attempted.
+    """
+
+    local_rank: int
+    why: str
+    is_uninterruptible: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FailureReported:
+    """The result of ``ReportFailure``."""
+
+    may_restart: bool
+
+
+@dataclass(frozen=True, slots=True)
+class WorkersStopped:
+    """The result of ``StopWorkers``. ``unkillable`` holds the local ranks that survived SIGKILL."""
+
+    unkillable: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RoundCanceled:
+    """The current round was canceled, because of ``node`` if that is known."""
+
+    why: str
+    kind: CancelKind = CancelKind.OTHER
+    node: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OthersFinished:
+    """The result of ``AwaitOthers``."""
+
+    ending: OutcomeKind = OutcomeKind.SUCCEEDED
+    why: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Signaled:
+    """The agent received a stop signal."""
+
+    number: int
+
+
+Event = (
+    Ready
+    | Joined
+    | Adopted
+    | NotJoined
+    | NotStarted
+    | WorkerExited
+    | WorkerHangs
+    | FailureReported
+    | WorkersStopped
+    | RoundCanceled
+    | OthersFinished
+    | Signaled
+)
+
+
+# --- effects ---
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Join the next round, and respond with ``Joined`` or ``NotJoined``."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartWorkers:
+    """Start all workers, and respond with ``NotStarted`` if that fails."""
+
+    round: Round
+
+
+@dataclass(frozen=True, slots=True)
+class StopWorkers:
+    """Terminate the remaining workers, and respond with ``WorkersStopped``.
+
+    ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows.
+    """
+
+    reason: str
+    signal: int | None = None
+    is_final: bool = False
+    kind: CancelKind = CancelKind.OTHER
+
+
+@dataclass(frozen=True, slots=True)
+class KillWorkers:
+    """Send SIGKILL to all workers immediately."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportFailure:
+    """Report a worker failure to all nodes, and respond with ``FailureReported``."""
+
+    text: str
+    kind: CancelKind
+
+
+@dataclass(frozen=True, slots=True)
+class ShowCancellation:
+    """Tell the console and the report that another node has ended the round."""
+
+    event: RoundCanceled
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitOthers:
+    """Report local success, wait for the other nodes, and respond with ``OthersFinished``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Log:
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """End the run on this node."""
+
+    outcome: Outcome
+
+
+Effect = (
+    Join
+    | StartWorkers
+    | StopWorkers
+    | KillWorkers
+    | ReportFailure
+    | ShowCancellation
+    | Leave
+    | AwaitOthers
+    | Log
+    | End
+)
+
+
+class GroupMachine:
+    def __init__(self, plan: JobPlan) -> None:
+        self.phase = Phase.JOINING
+        self.state = WorkerState.INIT
+        self.observed = Observed()
+        self.refusal = ""
+        """Why the last round was not started, if it formed."""
+        self._plan, self._round = plan, Round(0, 0, 0, (), "", 0)
+        in_a_row = plan.max_restarts if plan.resets_restarts else UNLIMITED_RESTARTS
+        self._budget = RestartBudget(in_a_row, reset_on_progress=True)
+        self._running: set[int] = set()
+        self._is_stopped = True
+        self._may_restart: bool | None = True
+        """None while ``ReportFailure`` is pending."""
+        self._outcome: Outcome | None = None
+        """The outcome to report once the workers have stopped."""
+        self._failure = ""
+
+    def step(self, event: Event) -> tuple[Effect, ...]:
+        """Process an event, and return effects that must be performed in order."""
+        if self.phase is Phase.ENDED:
+            return ()
+        ends_round = self.phase is Phase.RUNNING and isinstance(event, (WorkerExited, RoundCanceled))
+        if ends_round and self.observed.is_stop_requested:
+            event = Signaled(int(SIGTERM))
+        return tuple(self._step(event))
+
+    def _step(self, event: Event) -> Iterator[Effect]:
+        match event:
+            case Ready():
+                yield Join()
+            case Joined() | Adopted():
+                yield from self._joined(event)
+            case NotStarted():
+                yield from self._not_started(event)
+            case WorkerExited():
+                yield from self._worker_exited(event)
+            case WorkerHangs():
+                if self.phase is Phase.RUNNING:
+                    kind = CancelKind.WORKER_FAILED if event.is_uninterruptible else CancelKind.WORKERS_HUNG
+                    self.state = WorkerState.UNHEALTHY
+                    yield from self._failed(event.why, kind, may_restart=not event.is_uninterruptible)
+            case RoundCanceled():
+                yield from self._round_canceled(event)
+            case Signaled():
+                yield from self._signaled(event.number)
+            case _:
+                yield from self._on_effect_result(event)
+
+    def _on_effect_result(
+        self, answer: NotJoined | FailureReported | WorkersStopped | OthersFinished
+    ) -> Iterator[Effect]:
+        match answer:
+            case NotJoined():
+                if self.phase is Phase.JOINING:
+                    yield self._end(Outcome(answer.ending, answer.why))
+            case FailureReported():
+                self._may_restart = answer.may_restart
+                yield from self._restart_or_end()
+            case WorkersStopped():
+                yield from self._workers_stopped(answer)
+            case OthersFinished():
+                if self.phase is Phase.FINISHED:
+                    yield self._end(Outcome(answer.ending, answer.why))
+
+    # --- limits on restarts ---
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether restarts are only the default of ``--checkpoint-dir``, and none has happened yet.
+
+        Without a snapshot, such a restart would train from the beginning.
+        """
+        return self._plan.resets_restarts and not self._plan.replicas and self._round.number <= 1
+
+    @property
+    def restart_obstacle(self) -> str:
+        """Why the group would fail if its workers were stopped now, or an empty string."""
+        plan, observed = self._plan, self.observed
+        if 0 < plan.stalled_restarts <= observed.stalled_restarts_on_failure:
+            return "--stalled-restarts allows no further restart"
+        if observed.has_job_ended:
+            return "the job has ended"
+        has_room = self._budget.has_room(after_progress=observed.has_stepped)
+        if self._round.restart_count >= plan.total_restarts or not has_room or self._lacks_snapshot():
+            return "--max-restarts allows no further restart"
+        return ""
+
+    def _lacks_snapshot(self) -> bool:
+        return self.needs_snapshot and not self.observed.has_snapshot
+
+    def _count_restart(self, event: Joined) -> str:
+        """Return why the new round must not start, or an empty string."""
+        observed, stalled = self.observed, event.stalled_restarts
+        if 0 < self._plan.stalled_restarts <= stalled:
+            step = observed.highest_step
+            furthest = f"; the highest completed step is {step}" if step >= 0 else ""
+            return f"{stalled} consecutive restarts made no progress{furthest} (--stalled-restarts)"
+        if not self._round.number:
+            return ""
+        if observed.has_job_ended:
+            return "not restarting, because the job has ended"
+        if observed.has_stepped:
+            self._budget.record_progress()
+        has_failed = event.round.restart_count > self._round.restart_count
+        if has_failed and not self._budget.try_consume():
+            return f"{self._budget.limit} consecutive restarts committed no step (see --max-restarts)"
+        return ""
+
+    # --- a round ---
+
+    def _joined(self, event: Joined | Adopted) -> Iterator[Effect]:
+        if self.phase is not Phase.JOINING:
+            return
+        self.refusal = self._count_restart(event) if isinstance(event, Joined) else ""
+        if self.refusal:
+            yield self._end(Outcome(OutcomeKind.FAILED, self.refusal))
+            return
+        self.phase, self.state, self._is_stopped = Phase.RUNNING, WorkerState.HEALTHY, False
+        self._round = event.round
+        if isinstance(event, Adopted):
+            self._running = set(event.running)
+            return
+        self._running = set(range(event.round.nodes[event.round.group_rank].local_world_size))
+        yield StartWorkers(event.round)
+
+    def _worker_exited(self, event: WorkerExited) -> Iterator[Effect]:
+        if self.phase is not Phase.RUNNING:
+            return
+        if event.exit.code == UNFIT_NODE:
+            self.phase, self.state = Phase.STOPPING, WorkerState.FAILED
+            text = f"local rank {event.local_rank} reported that it cannot run on this node"
+            self._outcome = Outcome(OutcomeKind.UNFIT, text)
+            yield Log(f"This node is leaving the job: {text}")
+            yield Leave()
+            yield StopWorkers(text, is_final=True, kind=CancelKind.WORKER_FAILED)
+            return
+        if event.exit.kind is not ExitKind.CLEAN:
+            may_restart = event.exit.code not in (USAGE, DO_NOT_RETRY)
+            text = f"local rank {event.local_rank}: {event.exit.text}"
+            kind = CancelKind.WORKER_KILLED if event.exit.signal == "SIGKILL" else CancelKind.WORKER_FAILED
+            self.state = WorkerState.FAILED
+            yield from self._failed(text, kind, may_restart=may_restart)
+            return
+        self._running.discard(event.local_rank)
+        if not self._running:
+            self.phase, self.state = Phase.FINISHED, WorkerState.SUCCEEDED
+            yield AwaitOthers()
+
+    def _round_canceled(self, event: RoundCanceled) -> Iterator[Effect]:
+        if self.phase is Phase.FINISHED:
+            yield ShowCancellation(event)
+            yield Log(f"The workers on this node succeeded, but the round failed: {event.why}")
+            self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
+            yield Join()
+        elif self.phase is Phase.RUNNING:
+            yield ShowCancellation(event)
+            yield Log(f"Stopping all workers: {event.why}")
+            self.phase = Phase.STOPPING
+            yield StopWorkers(event.why, kind=event.kind)
+
+    # --- failures ---
+
+    def _failed(self, text: str, kind: CancelKind, *, may_restart: bool) -> Iterator[Effect]:
+        self.phase, self._failure = Phase.STOPPING, text
+        if not may_restart:
+            self._outcome = Outcome(OutcomeKind.FAILED, text)
+        elif self._lacks_snapshot():
+            self._may_restart = False
+        else:
+            self._may_restart = None
+            # Report the failure before stopping the workers, because workers on other nodes are blocked in a
+            # collective until the round is canceled.
+            yield ReportFailure(text, kind)
+        yield StopWorkers(text, is_final=not may_restart, kind=kind)
+
+    def _not_started(self, event: NotStarted) -> Iterator[Effect]:
+        if self.phase is Phase.RUNNING:
+            self.phase, self._outcome = Phase.STOPPING, Outcome(event.ending, event.why)
+            yield StopWorkers(event.why, is_final=True)
+
+    def _workers_stopped(self, event: WorkersStopped) -> Iterator[Effect]:
+        self._is_stopped = True
+        if event.unkillable:
+            ranks = ", ".join(map(str, event.unkillable))
+            why = f"local rank {ranks} is still running after SIGKILL (blocked in a system call)"
+            self._outcome = self._outcome or Outcome(OutcomeKind.FAILED, why)
+        yield from self._restart_or_end()
+
+    def _restart_or_end(self) -> Iterator[Effect]:
+        if self.phase is not Phase.STOPPING or not self._is_stopped:
+            return
+        if self._outcome is not None:
+            yield self._end(self._outcome)
+        elif self._may_restart:
+            if self._failure:
+                yield Log(f"Restarting all workers after a failure: {self._failure}")
+            self.phase, self.state, self._failure = Phase.JOINING, WorkerState.STOPPED, ""
+            yield Join()
+        elif self._may_restart is not None:
+            yield self._end(Outcome(OutcomeKind.FAILED, self._failure))
+
+    # --- shutdown ---
+
+    def _signaled(self, number: int) -> Iterator[Effect]:
+        if self._outcome is not None and self._outcome.ending is OutcomeKind.SIGNALED:
+            # A second signal skips the grace period. A replica may get one signal twice, so its node counts.
+            if not self._plan.replicas:
+                yield KillWorkers()
+            return
+        self._outcome = Outcome(OutcomeKind.SIGNALED, signal=number)
+        if self._is_stopped or self.phase is Phase.FINISHED:
+            yield self._end(self._outcome)
+        else:
+            self.phase = Phase.STOPPING
+            yield Leave()
+            yield StopWorkers("the agent received a stop signal", signal=number, is_final=True)
+
+    def _end(self, outcome: Outcome) -> Effect:
+        self.phase = Phase.ENDED
+        if outcome.ending is OutcomeKind.SUCCEEDED:
+            self.state = WorkerState.SUCCEEDED
+        else:
+            self.state = WorkerState.STOPPED if outcome.signal else WorkerState.FAILED
+        return End(outcome)

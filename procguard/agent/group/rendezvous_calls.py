@@ -1,0 +1,145 @@
+"""Runs the agent's blocking rendezvous calls on a background thread.
+
+The results are posted as events to the agent's state machine, ``GroupMachine``. In each *round*, the nodes
+complete a rendezvous and then run their workers. When a round is *canceled*, all nodes stop their workers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+
+from procguard.agent.checks.node import NodeChecks
+from procguard.agent.checks.readiness import Readiness
+from procguard.agent.group import machine
+from procguard.agent.group.machine import Outcome, OutcomeKind
+from procguard.agent.workers.event_lines import EventLines
+from procguard.client.rendezvous.rounds import Rendezvous
+from procguard.errors import NodeUnfit, RendezvousClosed
+from procguard.system.threads import JobThread
+from procguard.wire.rendezvous_messages import CancelKind
+
+_log = logging.getLogger(__name__)
+
+CLOSE_TIMEOUT_S = 5.0
+_JOB_WIDE_ENDINGS = (OutcomeKind.SUCCEEDED, OutcomeKind.FAILED)
+
+
+class RendezvousCalls:
+    """An asynchronous wrapper around ``Rendezvous``.
+
+    Results go to the ``post`` callback. Only ``end`` blocks.
+    """
+
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        readiness: Readiness,
+        post: Callable[[machine.Event], None],
+        events: EventLines,
+        checks: NodeChecks | None = None,
+    ) -> None:
+        self._checks, self._has_failed = checks, False
+        self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
+        self._thread = JobThread("procguard-rounds")
+        self.is_joining = False
+        """Whether this node is waiting in the rendezvous for other nodes."""
+        self._exit_barrier_timed_out = False
+        self.error: Exception | None = None
+        """The exception from a failed rendezvous or exit barrier."""
+        self.failure_reason = ""
+        """Why the last round was canceled. ``end`` sets this if the job failed."""
+        rendezvous.on_canceled(self._post_cancellation)
+
+    @property
+    def worker_environment(self) -> Mapping[str, str]:
+        return self._rendezvous.worker_environment
+
+    def wait_reason(self) -> str:
+        """Describe why the rendezvous has not completed yet."""
+        return self._rendezvous.wait_reason()
+
+    def join(self) -> None:
+        """Join the next round once this node passes its readiness checks."""
+        self._thread.call(self._join)
+
+    def report_failure(self, text: str, kind: CancelKind) -> None:
+        self._has_failed = True
+        self._thread.call(
+            lambda: self._post(machine.FailureReported(self._rendezvous.workers_failed(text, kind)))
+        )
+
+    def await_others(self, timeout_s: float) -> None:
+        """Report that the local workers have succeeded, and enter the exit barrier."""
+        self._thread.call(lambda: self._await_others(timeout_s))
+
+    def leave(self) -> None:
+        self._thread.call(self._rendezvous.leave)
+
+    def end(self, outcome: Outcome) -> None:
+        """Interrupt any pending call and shut down, in bounded time.
+
+        If the job has succeeded or failed as a whole, close the rendezvous for all nodes. Otherwise, only
+        this node leaves.
+        """
+        self._readiness.stop()
+        if outcome.ending is OutcomeKind.FAILED:
+            self.failure_reason = self._rendezvous.cancel_reason()
+        if outcome.ending in _JOB_WIDE_ENDINGS and not self._exit_barrier_timed_out:
+            self._rendezvous.close(outcome.text or "all workers succeeded")
+        else:  # a local problem, such as being rejected, must not end the job for the other nodes
+            self._rendezvous.leave()
+        self._thread.close(CLOSE_TIMEOUT_S)
+
+    def _join(self) -> None:
+        checks, has_failed, self._has_failed = self._checks, self._has_failed, False
+        try:
+            if why := self._readiness.await_ready() or (
+                checks and checks.before_round(has_failed=has_failed)
+            ):
+                self._retire(why)
+                return
+            self.is_joining = True
+            with self._events.duration("RENDEZVOUS"):
+                joined = self._rendezvous.join()
+            self.is_joining = False
+            if checks and (why := checks.before_workers(joined)):
+                self._retire(why)
+                return
+            self._post(machine.Joined(joined))
+            # The machine ignores cancellations until it receives ``Joined``, so repeat any that it missed.
+            if self._rendezvous.cancel_reason():
+                self._post_cancellation()
+        except RendezvousClosed as error:
+            self._post(
+                machine.NotJoined(
+                    str(error), OutcomeKind.SUCCEEDED if error.succeeded else OutcomeKind.FAILED
+                )
+            )
+        except Exception as error:  # noqa: BLE001 - a custom rendezvous may raise anything
+            self.error = error
+            self._post(machine.NotJoined(str(error)))
+        finally:
+            self.is_joining = False
+
+    def _post_cancellation(self) -> None:
+        self._post(machine.RoundCanceled(self._rendezvous.cancel_reason(), *self._rendezvous.cancel_cause()))
+
+    def _retire(self, why: str) -> None:
+        self.error = NodeUnfit(f"this node is leaving the job: {why}")
+        self._post(machine.NotJoined(why, OutcomeKind.UNFIT))
+
+    def _await_others(self, timeout_s: float) -> None:
+        self._rendezvous.finished()
+        try:
+            succeeded = self._rendezvous.all_finished(timeout_s)
+        except Exception as error:  # noqa: BLE001 - re-raised by the agent's main thread
+            self.error = error
+            self._post(machine.OthersFinished(OutcomeKind.RENDEZVOUS_FAILED, str(error)))
+            return
+        if not succeeded:
+            if self._rendezvous.cancel_reason():
+                return  # the ``on_canceled`` callback posts ``RoundCanceled``
+            self._exit_barrier_timed_out = True
+            _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
+        self._post(machine.OthersFinished())

@@ -1,0 +1,152 @@
+"""Starts, adopts and stops the agent's workers in each rendezvous round, and displays their output."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, nullcontext
+from math import inf
+from signal import SIGINT
+
+from procguard.agent.group import machine
+from procguard.agent.plan import JobPlan
+from procguard.agent.workers.environment import SIGNALS_VARIABLE
+from procguard.agent.workers.event_lines import EventLines
+from procguard.agent.workers.output import WorkerOutput
+from procguard.agent.workers.preparation import Preparation
+from procguard.agent.workers.processes import Workers
+from procguard.agent.workers.results import RoundState
+from procguard.agent.workers.run_record import RunRecord
+from procguard.agent.workers.standby import Standby
+from procguard.client.rendezvous.rounds import Round
+from procguard.errors import NodeUnfit, UsageError
+from procguard.process.exits import Stop, StopReason
+from procguard.snapshots.keeper import SnapshotKeeper
+
+_log = logging.getLogger(__name__)
+
+
+class WorkerRunner:
+    """Runs the agent's worker processes.
+
+    Args:
+        post: Passes an event to the agent's main thread.
+        stack: Closing it stops the workers and releases all resources.
+    """
+
+    def __init__(
+        self,
+        plan: JobPlan,
+        state: RoundState,
+        preparation: Preparation,
+        events: EventLines,
+        post: Callable[[object], None],
+        stack: ExitStack,
+    ) -> None:
+        self._plan, self._state, self.preparation = plan, state, preparation
+        self._events, self._post, link = events, post, preparation.link
+        # Holds the workers' in-memory checkpoints, so it must outlive the workers
+        self.snapshots = stack.enter_context(closing(SnapshotKeeper()))
+        self.workers = stack.enter_context(
+            closing(Workers(preparation.directory, post, plan.on_agent_death, link))
+        )
+        self._standby: Standby | None = None
+        self.output = stack.enter_context(
+            closing(
+                WorkerOutput(state.group.spec, plan.log_line_prefix_template, state.hostname, link.streams)
+            )
+        )
+        self._stop = machine.StopWorkers("")
+        self._kill_at = -inf
+        """The monotonic time at which a stop in progress escalates to SIGKILL."""
+
+    def use_standby(self, standby: Standby | None, preload: tuple[str, ...], stack: ExitStack) -> None:
+        """Fork the workers from a process that has imported their packages. A spare already has one."""
+        spec, environment = self._state.group.spec, self.preparation.link.environment
+        command = () if callable(spec.entrypoint) else tuple(map(str, (spec.entrypoint, *spec.args)))
+        self._standby = stack.enter_context(closing(standby or Standby(command, preload, environment)))
+        self._standby.attach(self.preparation.hook, self._events.write, environment)
+
+    def adopt(self, record: RunRecord) -> frozenset[int]:
+        """Adopt the workers of a crashed agent, and return the local ranks that have not succeeded yet.
+
+        If the local world size has changed or the ``WorkerSpec`` has a ``rdzv_handler``, the workers are
+        terminated instead. The result is empty if no worker was adopted.
+        """
+        spec, round_ = self._state.group.spec, record.round
+        size = round_.nodes[round_.group_rank].local_world_size
+        running = frozenset(range(size)) - record.finished
+        adopted = self.workers.adopt(running)
+        if not adopted or size != spec.local_world_size or spec.rdzv_handler is not None:
+            if adopted:
+                _log.warning("Terminated %d workers left by a previous agent", len(adopted))
+            self.workers.terminate_adopted()
+            return frozenset()
+        self._state.begin(round_, self.preparation.files(round_))
+        self.output.show(self._state.group.workers, self._state.files, from_end=True)
+        _log.warning("Adopted %d workers from a previous agent", len(adopted))
+        return running
+
+    def begin_round(self, round_: Round) -> None:
+        """Flush the previous round's output, and assign the workers their ranks and log files."""
+        self.output.end_round()
+        self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
+        with self._events.duration("ASSIGN_WORKER_RANKS"):
+            self._state.begin(round_, self.preparation.files(round_))
+        ranks = ", ".join(str(worker.global_rank) for worker in self._state.group.workers)
+        where = f"; logs in {self.preparation.directory}" if self.preparation.directory else ""
+        _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
+
+    def start(self, rendezvous_env: Mapping[str, str], monitor_env: Mapping[str, str]) -> None:
+        """Start the workers with these extra environment variables. Post ``NotStarted`` on failure."""
+        # ``rendezvous_env`` holds the lighthouse (quorum server) address and the job ID, which are only valid
+        # as a pair. If the user has set either environment variable, override neither.
+        if any(name in self.preparation.link.environment for name in rendezvous_env):
+            rendezvous_env = {}
+        variables = {SIGNALS_VARIABLE: self._plan.signals_to_handle, **rendezvous_env, **monitor_env}
+        variables |= self.snapshots.environment
+        workers, files = self._state.group.workers, self._state.files
+        try:
+            starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
+            with self._standby.starting(starts) if self._standby else nullcontext() as forker:
+                self.workers.start(starts, forker)
+            self.output.show(workers, files)
+        except UsageError as error:
+            self._post(machine.NotStarted(str(error)))
+        # The log directory was writable earlier, so a failure to open the logs suggests a faulty node.
+        except (NodeUnfit, OSError) as error:
+            self._post(machine.NotStarted(str(error), machine.OutcomeKind.NO_RESOURCES))
+
+    def stop(self, stop: machine.StopWorkers, began_at: float) -> None:
+        """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""
+
+        def on_stopped(unkillable: list[int]) -> None:
+            self._kill_at = -inf
+            duration_ms = round((time.time() - began_at) * 1000, 3)
+            self._events.status("STOPPED", duration_ms=duration_ms, because=stop.reason)
+            self._post(machine.WorkersStopped(tuple(unkillable)))
+
+        reason = StopReason.SHUTDOWN if stop.is_final else StopReason.RECOVERY
+        timeout_s = self._plan.restart_timeout
+        if stop.is_final or timeout_s is None:
+            timeout_s = self._plan.shutdown_timeout
+        self._stop, now = stop, time.monotonic()
+        if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
+            self._kill_at = now + timeout_s
+        self.snapshots.before_workers_stop(is_final=stop.is_final)
+        self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
+
+    def describe_pending_stop(self) -> str:
+        """Describe the workers that have yet to exit. Return "" if no stop is in progress."""
+        if (left_s := self._kill_at - time.monotonic()) <= 0:
+            return ""
+        ranks = ", ".join(map(str, self._state.pids))
+        remaining = f"local rank {ranks}" if ranks else "child processes of the workers"
+        shortcut = f"if you press Ctrl-C {'again' if self._stop.signal else 'twice'}"
+        if self._stop.signal not in (None, SIGINT):
+            shortcut = "on a second signal"
+        return (
+            f"{remaining} to exit ({self._stop.reason}); sending SIGKILL in {left_s:.0f} s, "
+            f"or immediately {shortcut}"
+        )

@@ -1,0 +1,191 @@
+"""Decides when the agent collects evidence for a diagnosis. Slow operations run on a separate thread.
+
+A *round* is one run of the workers, from their start until they exit or are restarted.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
+from concurrent.futures import Future
+from functools import partial
+from typing import NamedTuple
+
+from procguard.agent.hangs.collector import OTHER_NODES_TIMEOUT_S, Collector, ExchangeFn
+from procguard.agent.hangs.detector import ProgressAlert
+from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of
+from procguard.agent.hangs.probe import positions
+from procguard.agent.hangs.wording import grouped_stacks
+from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
+from procguard.agent.workers.hook import WorkerHook
+from procguard.client.rendezvous.rounds import Round
+from procguard.system.logs import once_per_console
+from procguard.system.threads import JobThread
+from procguard.wire.rendezvous_messages import CancelKind
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+CLOSE_TIMEOUT_S = 1.0
+
+
+class Stall(NamedTuple):
+    """A request to restart the workers, because the round has exceeded its progress timeout."""
+
+    round: Round
+    why: str
+    diagnosis: Diagnosis
+
+
+class Investigator:
+    """Collects and logs the diagnosis of each round. Use it only from the agent's main thread.
+
+    Args:
+        hook: Gives access to the collectives, stacks and exceptions that the workers report.
+        hangs: Decides when the workers are hung.
+        exchange_values: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
+        post: Passes an event to the main thread.
+        record: Writes an entry to the event log, given its name and fields.
+    """
+
+    def __init__(
+        self,
+        hook: WorkerHook,
+        hangs: SharedDetector,
+        exchange_values: ExchangeFn | None,
+        host: str,
+        post: Callable[[Hang | Stall | Diagnosis], None],
+        record: Callable[..., None],
+    ) -> None:
+        self._hook, self._hangs, self._exchange_values, self._host = hook, hangs, exchange_values, host
+        self._post, self._record = post, record
+        self._collector: Collector | None = None
+        self._has_failed = False
+        self._stall_diagnosis: Future[None] | None = None
+        self._previous_cause: Future[None] | None = None
+        self._had_culprit = True
+        self._sampling: Future[None] | None = None
+        self._thread = JobThread("procguard-diagnosis")
+        self._is_closed = False
+
+    def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
+        """Start collecting evidence for a new round. If the previous round failed, log the cause."""
+        previous, self._previous_cause = self._collector, None
+        # A higher restart count means that the previous round failed, possibly only on another node.
+        if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
+            self._previous_cause = self._thread.submit(lambda: self._log_cause(previous))
+            self._previous_cause.add_done_callback(Future.result)
+        self._collector = Collector(self._hook, self._exchange_values, round_, workers, self._host)
+        self._has_failed = False
+        self._thread.call(self._collector.publish_states)
+
+    def check(self, pids: Mapping[int, int]) -> None:
+        """Check for a stall. Call it regularly while the round is active."""
+        collector = self._collector
+        if collector is None or (self._stall_diagnosis and not self._stall_diagnosis.done()):
+            return
+        is_sampling = self._sampling is not None and not self._sampling.done()
+        with self._hangs as detector:
+            had_alert, is_on = detector.has_active_alert, self._hook.diagnosis_enabled or detector.is_enforced
+            late = detector.check(self._hook.is_running_in) if is_on else None
+            wants_sample = not (late or is_sampling) and detector.wants_positions()
+        if not had_alert and collector.discard_captured():
+            self._thread.call(collector.publish_states)
+        if late:
+            self._stall_diagnosis = self._thread.submit(partial(self._diagnose_stall, collector, late, pids))
+            self._stall_diagnosis.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
+        elif wants_sample:
+            self._sampling = self._thread.submit(partial(self._sample, pids))
+            self._sampling.add_done_callback(Future.result)
+
+    def capture_before_stop(self, pids: Mapping[int, int], kind: CancelKind) -> None:
+        """Capture the workers' states if they are about to be terminated because a worker on any node failed.
+
+        If a worker died of SIGKILL, the surviving workers are not queried, because that would delay the
+        restart.
+        """
+        if self._collector and kind.is_worker_failure:
+            self._has_failed = True
+            self._collector.capture_before_stop(
+                {} if kind is CancelKind.WORKER_KILLED else pids, is_stalled=kind is CancelKind.WORKERS_HUNG
+            )
+            self._thread.call(self._collector.publish_states)
+
+    def record_exits(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
+        if self._collector:
+            self._collector.record_exits(failures, succeeded)
+            self._thread.call(self._collector.publish_states)
+
+    def lacks_culprit(self) -> bool:
+        """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds."""
+        earlier, collector = self._previous_cause, self._collector
+        if not (earlier and collector and futures.wait([earlier], OTHER_NODES_TIMEOUT_S).done):
+            return False
+        if self._had_culprit:
+            return False
+        return not collector.diagnose(should_stop_waiting=lambda: self._is_closed).culprits
+
+    def conclude(self, *, wait: bool) -> Diagnosis:
+        """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""
+        if self._collector is None:
+            return Diagnosis()
+        is_by_workers = self._has_failed or self._collector.has_succeeded
+        return self._record_unless_crash(self._collector.diagnose(wait=wait and is_by_workers))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._thread.close(CLOSE_TIMEOUT_S)
+
+    def _sample(self, pids: Mapping[int, int]) -> None:
+        found = positions(self._hook, pids)
+        with self._hangs as detector:
+            detector.on_positions(found)
+
+    def _diagnose_stall(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
+        states = collector.capture(pids, dump_busy_stacks=not (late.is_early or late.no_restart_reason))
+        collector.publish_states()
+        if late.is_early and late.expects_progress and self._hangs.is_enforced:
+            for local_rank, pid in pids.items():
+                threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
+                stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
+                self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
+        if late.is_early or not pids:
+            return
+        diagnosis = collector.diagnose(
+            should_stop_waiting=lambda: self._is_closed or collector is not self._collector
+        )
+        if not late.no_restart_reason:
+            self._post(Stall(collector.round, f"hung: {late.why}", diagnosis))
+            return
+        is_waiting = any(state.is_waiting for state in states.values())
+        if late.expects_progress or self._hangs.is_enforced or is_waiting:
+            cause = f": {diagnosis.summary}" if diagnosis.summary else ""
+            plan = f"Not restarting, because {late.no_restart_reason}"
+            if late.activity is not None:
+                plan = f"Not restarting while {late.activity.value}. Wrap long operations in pause_progress()"
+            elif late.restart_in_s is not None:
+                plan = (
+                    f"Restarting from the last snapshot in {late.restart_in_s:.0f} s, unless the workers' "
+                    "stacks move. Wrap long operations in pause_progress()"
+                )
+            text = f"Possible hang ({late.why}){cause}. {plan}."
+            _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
+            self._record_unless_crash(diagnosis)
+
+    def _log_cause(self, collector: Collector) -> None:
+        diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
+        if diagnosis.summary:
+            self._write(diagnosis, collector)
+        self._post(diagnosis)
+        self._had_culprit = bool(diagnosis.culprits)
+
+    def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:
+        # A worker crash is already recorded in its own event and error file.
+        if diagnosis.summary and not diagnosis.is_failure:
+            self._write(diagnosis, self._collector)
+        return diagnosis
+
+    def _write(self, diagnosis: Diagnosis, collector: Collector | None) -> None:
+        fields = {"summary": diagnosis.summary, "ranks": diagnosis.culprits, "details": diagnosis.details}
+        self._record("diagnosis", attempt=collector.round.restart_count if collector else 0, **fields)

@@ -1,0 +1,76 @@
+"""Decides how long workers that save snapshots may stand still before they are restarted. Does no I/O.
+
+Workers *stand still* while they make no progress and their stacks do not move. One long blocking call looks
+like a hang, so the limit grows until such a call fits into it.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from math import inf
+
+from procguard.system.progress import GAP_FACTOR
+
+LIMIT_S_MIN = 30.0
+"""A shorter time gives too few samples of the stacks."""
+NEARLY_EXPIRED_FRACTION = 0.75
+"""Another node's timer may expire first, and this node must then double its limit too."""
+PASSED_S = 10.0
+"""Not every step is reported, so the job has passed a step only after training beyond it for this long."""
+
+
+class Activity(Enum):
+    """Why waiting may help a worker whose stack does not move."""
+
+    CHILD_PROCESS = "a worker waits for its own child process"
+    COMPUTATION = "a worker is computing"
+
+
+class HangLimit:
+    def __init__(self) -> None:
+        self._timeouts_s: dict[int, float] = {}
+        self._longest_s = 0.0
+        """The longest time that the workers have stood still since the last step."""
+        self._expiring_s = 0.0
+        """The limit, if it has nearly expired since the last step."""
+        self._survived_s = self._retry_limit_s = 0.0
+        self._step = self._stopped_step = -1
+        self._passed_at = inf
+
+    @property
+    def limit_s(self) -> float:
+        """0 if no worker has asked to be restarted."""
+        if not self._timeouts_s:
+            return 0.0
+        return max(
+            LIMIT_S_MIN, *self._timeouts_s.values(), self._retry_limit_s, GAP_FACTOR * self._survived_s
+        )
+
+    def set_timeout(self, pid: int, timeout_s: float) -> None:
+        if timeout_s > 0:
+            self._timeouts_s[pid] = timeout_s
+        else:
+            self._timeouts_s.pop(pid, None)
+
+    def observe(self, still_s: float) -> None:
+        """Record for how long the workers of all nodes have stood still."""
+        self._longest_s = max(self._longest_s, still_s)
+        if 0 < NEARLY_EXPIRED_FRACTION * self.limit_s <= still_s:
+            self._expiring_s = self.limit_s
+
+    def step_completed(self, step: int, now: float) -> None:
+        if self._retry_limit_s:  # the restart may have interrupted a slow operation, which will recur
+            self._survived_s = max(self._survived_s, self._longest_s)
+        self._step, self._longest_s, self._expiring_s = step, 0.0, 0.0
+        if step > self._stopped_step:
+            self._passed_at = min(self._passed_at, now + PASSED_S)
+        if now >= self._passed_at:
+            self._retry_limit_s = 0.0
+
+    def begin_round(self) -> None:
+        if self._expiring_s:
+            self._retry_limit_s, self._stopped_step = (
+                2 * self._expiring_s,
+                max(self._step, self._stopped_step),
+            )
+        self._timeouts_s, self._longest_s, self._expiring_s, self._passed_at = {}, 0.0, 0.0, inf

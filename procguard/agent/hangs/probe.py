@@ -1,0 +1,314 @@
+"""Collects a local worker's stacks, collectives and exceptions, to diagnose a hang or failure.
+
+``positions`` samples only where the workers are, to distinguish a long operation from a hang.
+
+The data comes from the hook, which is code that ProcGuard loads into each Python worker. The hook answers
+queries while the worker runs, and saves the worker's final state to a file when it exits.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.agent.hangs.evidence import (
+    Frame,
+    Helper,
+    RankState,
+    Stack,
+    has_user_code,
+    is_communication_error,
+    library_frames,
+    printable,
+)
+from procguard.agent.hangs.limit import Activity
+from procguard.agent.workers.hook import WorkerHook, query_hook
+from procguard.hook import gil
+from procguard.process.health.process_tree import descendants
+from procguard.process.health.stacks import dump_via_signal
+from procguard.system import proc, stacks
+from procguard.system.decoding import resolved
+from procguard.system.text import abridge
+
+ANSWER_TIMEOUT_S = 2.0
+EXIT_GRACE_S = 1.0
+"""How long a process may take to exit before it is considered stuck and its stack is dumped."""
+CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
+ERROR_CHARS_MAX = 1_000
+_PROC_STATE_TEXT = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
+_DATA_LOADER = "/torch/utils/data/"
+_WAITS_FOR_CHILD = re.compile(rf"{_DATA_LOADER}dataloader\.py|/multiprocessing/|/concurrent/futures/")
+_FROM_DATA_LOADER = re.compile(r"\A\w+: Caught \w+ in DataLoader worker process \d+")
+_SLEEPS = re.compile(rb"^State:\s+S.*^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE | re.DOTALL)
+_PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/futures/|/joblib/")
+_WAITS_FOR_RESULT = re.compile(r"/multiprocessing/(pool|queues)\.py")
+_WAITS_IN_KERNEL = re.compile(r"do_wait|pipe_(read|wait)")
+_WAITS_FOR_TASK = re.compile(rb"futex|pipe_(read|wait)")
+CPU_SAMPLE_S, BUSY_FRACTION = 0.1, 0.25
+
+
+def live_state(
+    hook: WorkerHook, local_rank: int, root_pid: int, empty_state: RankState, *, dump_busy_stacks: bool
+) -> RankState:
+    """Query the state of a running worker.
+
+    If a wrapper script has started several Python processes, prefer the one that runs collectives.
+
+    Args:
+        root_pid: The PID of the worker's top-level process.
+        empty_state: A state with only the rank and host set. Returned if no process is found.
+        dump_busy_stacks: Whether to signal busy processes, as well as blocked ones, to dump their stacks. The
+            signal can crash a busy process, so pass True only if the worker is about to be terminated.
+    """
+    found = []
+    for pid, path in hook.sockets_by_pid(local_rank).items():
+        state = _examine(pid, path, empty_state, dump_busy_stacks)
+        if state is None and pid == root_pid:
+            state = _load_saved_state(path, empty_state)
+        if state and state.error:
+            return state
+        found += [state] if state else []
+    return max(
+        found, key=lambda state: (state.groups is not None, bool(state.condition)), default=empty_state
+    )
+
+
+def final_state(
+    hook: WorkerHook, local_rank: int, last_state: RankState, *, may_have_crashed: bool = False
+) -> RankState:
+    """Return the state that the worker saved when it exited or crashed, falling back to ``last_state``."""
+    for path in list(hook.sockets_by_pid(local_rank).values())[:1]:
+        last_state = _load_saved_state(path, last_state) or last_state
+        with suppress(OSError):
+            _, fatal, text = (
+                path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
+            )
+            if fatal and may_have_crashed and not (last_state.error or last_state.exit_call):
+                _, current, rest = text.partition("Current thread")
+                threads = list(stacks.parse_dump(current + rest or text).values()) or [[]]
+                return replace(
+                    last_state,
+                    stack=_frames(threads[0] if current else threads[-1]),
+                    helpers=(),
+                    caught=last_state.caught if last_state.is_exiting else None,
+                    aborted_in_background=text.startswith(" error: Aborted") and not current,
+                )
+    return last_state
+
+
+def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
+    """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``."""
+    fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
+    if exception := fields.pop("exception", None):
+        chain, when = list(_with_remote_frames(exception.pop("chain"))), exception["when"]
+        has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
+        lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
+        if lost is not None:  # exceptions raised after a communication error are only side effects
+            if has_stopped or (when == "recently" and fields.get("has_left")):
+                fields.update(chain[lost], helpers=())
+            chain, when = chain[:lost], "now" if when == "uncaught" else when
+        elif when == "uncaught" and chain:
+            fields.update(chain[-1])
+            chain = []
+        if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
+            fields["caught"] = {**exception, **errors[-1], "when": when}
+    return msgspec.convert({**fields, "rank": base_state.rank, "host": base_state.host}, resolved(RankState))
+
+
+def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Add the child process's frames to an exception that a ``DataLoader`` or process pool re-raised."""
+    remote: stacks.Stack = []
+    for link in chain:
+        error = link["error"]
+        if error.lstrip("_").startswith("RemoteTraceback:"):
+            remote = stacks.parse_traceback(error)
+            continue
+        if _FROM_DATA_LOADER.match(error):
+            remote, kind = stacks.parse_traceback(error), error.partition(":")[0]
+            originals = re.findall(rf"^(?:\w+\.)*({kind}: .*)", error, re.MULTILINE)
+            error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
+        yield {**link, "error": abridge(error, ERROR_CHARS_MAX), "stack": [*link["stack"], *remote]}
+        remote = []
+
+
+def _load_saved_state(path: Path, base_state: RankState) -> RankState | None:
+    with suppress(OSError, ValueError):
+        return parse(json.loads(path.with_suffix(".json").read_bytes()), base_state)
+    return None
+
+
+def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: bool) -> RankState | None:
+    """Return the state of one process, or None if it has exited."""
+    if (stat := proc.find_stat(pid)) is None or stat.ended:
+        return None
+    file, threads = path.with_suffix(".stacks"), {}
+    # Do not query a process that has saved its final state: the hook's thread may already have exited.
+    if state := _load_saved_state(path, empty_state):
+        with suppress(OSError):
+            is_stuck = (
+                not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + EXIT_GRACE_S
+            )
+            if is_stuck and (dump_busy_stacks or stat.state_code == "S"):
+                return replace(state, stack=_main_stack(_dump(pid, file)))
+        return state
+    with suppress(OSError, ValueError):
+        threads = json.loads(path.with_suffix(".threads").read_bytes())
+    before = gil.holder(pid, threads.get("gil"))
+    try:
+        state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), empty_state)
+    except (TimeoutError, BlockingIOError):
+        holder = gil.holder(pid, threads.get("gil"))
+        state = replace(empty_state, condition=_PROC_STATE_TEXT.get(stat.state_code, "is unresponsive"))
+        if stat.state_code in "Tt" or not (dump_busy_stacks or (holder and holder == before)):
+            return state
+        dumped = _dump(threads.get("monitor_task", pid), file)
+        dumped.pop(threads.get("monitor", 0), None)
+        return _with_dump(state, dumped, holder.thread if holder and holder == before else 0)
+    except OSError:
+        return None
+    if any(_WAITS_FOR_CHILD.search(frame.file) for frame in library_frames(state.stack)):
+        return replace(state, helpers=(*_busy_children(pid, file, dump_busy_stacks), *state.helpers))
+    return state
+
+
+def _with_dump(state: RankState, dumped: dict[int, Stack], gil_holder: int) -> RankState:
+    """Add the dumped stacks to ``state``. ``gil_holder`` is a thread ID, or 0 if unknown."""
+    helpers = tuple(
+        Helper(
+            "thread that holds the GIL" if thread == gil_holder else f"thread {thread}",
+            stack,
+            thread == gil_holder,
+        )
+        for thread, stack in list(dumped.items())[:-1]
+        if thread == gil_holder or has_user_code(stack)
+    )
+    condition = "holds the GIL" if gil_holder in list(dumped)[-1:] else state.condition
+    return replace(state, stack=_main_stack(dumped), helpers=helpers, condition=condition)
+
+
+def _busy_children(pid: int, file: Path, dump_busy_stacks: bool) -> Iterator[Helper]:
+    """Yield the child processes that are not idle, such as a DataLoader worker that is fetching a batch.
+
+    All children dump their stacks to the same file, so they are signaled one at a time.
+    """
+    deadline = time.monotonic() + CHILDREN_TIMEOUT_S
+    for child in descendants(pid)[:CHILDREN_MAX]:
+        stat = proc.find_stat(child)
+        if time.monotonic() > deadline or stat is None or not proc.signal_in_mask(child, stacks.HOOK_SIGNAL):
+            continue
+        if stat.state_code in _PROC_STATE_TEXT or not (dump_busy_stacks or stat.state_code == "S"):
+            yield Helper(
+                f"child process {child} {_PROC_STATE_TEXT.get(stat.state_code, 'is running')}", (), True
+            )
+            continue
+        stack = _main_stack(_dump(child, file))
+        # Drop the frames that a forked child inherited from its parent.
+        starts = [at for at, frame in enumerate(stack) if frame.function in ("_bootstrap", "_worker_loop")]
+        stack = stack[max(starts, default=0) :]
+        is_loader = any(_DATA_LOADER in frame.file for frame in stack)
+        is_fetching = any(frame.file.endswith(f"{_DATA_LOADER}_utils/fetch.py") for frame in stack)
+        if has_user_code(stack) or is_fetching:
+            yield Helper(
+                f"{'DataLoader worker' if is_loader else 'child process'} (pid {child})", stack, True
+            )
+
+
+def _dump(thread: int, file: Path) -> dict[int, Stack]:
+    text = dump_via_signal(thread, stacks.HOOK_SIGNAL, file)
+    return {ident: _frames(stack) for ident, stack in stacks.parse_dump(text).items()}
+
+
+def _frames(stack: stacks.Stack) -> Stack:
+    return tuple(Frame(printable(file), line, function) for file, line, function in stack)
+
+
+def _main_stack(dumped: dict[int, Stack]) -> Stack:
+    return next(reversed(dumped.values()), ())
+
+
+def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object] | None:
+    """Return values by PID that change when a worker moves, or None if a worker cannot be observed.
+
+    The value is an ``Activity`` if waiting may help although the worker's stack stays the same.
+    """
+    found: dict[int, object] = {}
+    for local_rank in local_ranks:
+        sockets = hook.sockets_by_pid(local_rank)
+        pids = [pid for pid in sockets if (stat := proc.find_stat(pid)) and not stat.ended]
+        if not pids:
+            return None
+        for pid in pids:
+            try:
+                found[pid] = _position(pid, sockets[pid])
+            except (TimeoutError, BlockingIOError):  # it is suspended, or one call holds the GIL
+                found[pid] = Activity.COMPUTATION if _is_computing(pid) else None
+            except (OSError, ValueError):
+                return None
+    return found
+
+
+def _position(pid: int, path: Path) -> object:
+    # Read this first, because the query makes a busy main thread sleep on the GIL.
+    sleeps = _SLEEPS.search(Path(f"/proc/{pid}/status").read_bytes())
+    batches, answer = query_hook(path, "stacks", ANSWER_TIMEOUT_S)
+    main, *others = (tuple(Frame(*frame) for frame in stack) for stack in answer)
+    state = RankState(0, "", main)
+    if batches:  # a loop that waits for its data has the same stack in every sample
+        return batches, [frame for frame in main if not frame.is_library]
+    if state.is_waiting:  # polling for other ranks is not movement
+        return [frame for frame in main if not frame.is_library]
+    helpers = sorted(filter(has_user_code, others)) if state.waits_for_thread else []
+    if _waits_for_child(pid, [main, *helpers]):
+        return Activity.CHILD_PROCESS
+    if _is_computing(pid):
+        return Activity.COMPUTATION
+    if state.waits_for_thread:
+        return main, helpers
+    # A loop of the script can spend nearly all its time in one blocking call, so that only its wakeups show.
+    # Libraries also wake up while they are stuck, as a DataLoader does.
+    return main, sleeps[1] if sleeps and main and not main[-1].is_library else None
+
+
+def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
+    """A child that the worker does not wait for, such as a logger's service, is no evidence."""
+    files = [frame.file for stack in stacks for frame in library_frames(stack)]
+    if any("/torch/utils/data/" in each for each in files):  # its workers show progress with batches
+        return False
+    wchan = (proc.read_entry(f"{pid}/wchan") or b"").decode()
+    if not (_WAITS_IN_KERNEL.search(wchan) or any(map(_PROCESS_LIBRARIES.search, files))):
+        return False
+    children = [
+        each for each in proc.children_of(pid) or () if proc.state_of(each) in "RSD" and not _is_own(each)
+    ]
+    if any(map(_WAITS_FOR_RESULT.search, files)):  # a pool whose worker has died waits for idle ones
+        return not all(map(_is_idle, children))
+    return bool(children)
+
+
+def _is_idle(pid: int) -> bool:
+    places = (proc.read_entry(f"{pid}/task/{thread}/wchan") or b"" for thread in proc.threads_of(pid))
+    return all(map(_WAITS_FOR_TASK.search, places))
+
+
+def _is_own(pid: int) -> bool:
+    """Return whether the process is one of ProcGuard's helpers, such as a listener."""
+    return b"procguard.client.membership" in (proc.read_entry(f"{pid}/cmdline") or b"")
+
+
+def _is_computing(pid: int) -> bool:
+    """Return whether the main thread is busy. That is no evidence with a GPU, where waits spin."""
+    with suppress(OSError):
+        if proc.state_of(pid) == "R" and b"/dev/nvidia" not in Path(f"/proc/{pid}/maps").read_bytes():
+            usage = Path(f"/proc/{pid}/task/{pid}/stat")
+            before_s, _ = proc.parse_usage(usage.read_bytes())
+            time.sleep(CPU_SAMPLE_S)
+            return proc.parse_usage(usage.read_bytes())[0] - before_s > BUSY_FRACTION * CPU_SAMPLE_S
+    return False

@@ -1,0 +1,205 @@
+"""``procguard-run --replicas``: joins the job, waits for a node rank, and then runs the node's ``loop``.
+
+A node that loses its rank to a spare becomes a spare itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from queue import Empty, Queue
+
+from procguard.agent.discovery.hosting_thread import POLL_S, HostingThread, recording
+from procguard.agent.discovery.replicas import finished_outcome, has_finished, start_hosting
+from procguard.agent.group.loop import handled_signals
+from procguard.agent.node.group_thread import group_variables
+from procguard.agent.node.loop import NodeLoop, Reporter
+from procguard.agent.node.machine import presence_after, spare_exit_code, unsaved_warning
+from procguard.agent.plan import JobPlan
+from procguard.agent.workers.safe_packages import preloaded
+from procguard.agent.workers.standby import Standby
+from procguard.env import Address, TrainerSettings
+from procguard.errors import ConfigError, SignalException
+from procguard.exit_codes import DO_NOT_RETRY, DONE
+from procguard.lighthouse.node_list import CLAIMS_S
+from procguard.process.stop_signals import stop_signals
+from procguard.report.console.launch import LaunchConsole
+from procguard.report.console.wording import counted
+from procguard.system.network.health_port import report_healthy
+from procguard.system.proc import process_name
+from procguard.system.signals import signal_name
+from procguard.transport.zmq.key_files import member_keys
+from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+
+_log = logging.getLogger(__name__)
+
+LINGER_S = 2.0
+"""How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
+
+Pause = Callable[[float], None]
+
+
+class _ArrivedLate(Exception):
+    """The launch finished while this node was joining it."""
+
+
+def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
+    """Run this node's replica groups until all have exited, and return the exit code."""
+    with report_healthy(os.environ):
+        if plan.external_lighthouse is not None:
+            return _run_with_external_lighthouse(plan, console, plan.external_lighthouse)
+        while True:
+            with _interruptible(plan) as pause:
+                outcome = finished_outcome(plan, pause) if plan.is_named_launch else None
+            if outcome is not None:
+                return _exit_late(outcome, console)
+            with closing(start_hosting(plan, console)) as hosting, suppress(_ArrivedLate):
+                code = _run_with_rank(plan, console, hosting)
+                console.finish_report(code)
+                hosting.close(presence_after(code), LINGER_S if plan.max_nodes > 1 else 0.0)
+                return code
+
+
+def _run_with_external_lighthouse(plan: JobPlan, console: LaunchConsole, address: Address) -> int:
+    connect = partial(ZmqMemberTransport, address.host, address.port, _load_keys(plan))
+    with recording(plan.checkpoint_dir, is_writer=lambda: plan.node_rank == 0) as recorder:
+        recorder.follow(connect, plan.run_id)
+        console.recorder = recorder
+        _print_first_line(plan, console, address, is_serving=False)
+        code = _run_groups(plan, console, address, None)
+        assert code is not None
+        return code
+
+
+def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread) -> int:
+    """Run the replica groups of whichever node rank this node has, and wait as a spare while it has none."""
+
+    def pause_unless_late(seconds: float) -> None:
+        answer = None if hosting.state.has_joined else hosting.state.answer
+        if plan.is_named_launch and answer is not None and has_finished(answer.outcome):
+            raise _ArrivedLate
+        pause(seconds)
+
+    while True:
+        with ExitStack() as stack:
+            standbys: list[Standby] = []
+            with _interruptible(plan) as pause:
+                address, name = hosting.wait_until_joined(pause_unless_late), hosting.state.job
+                console.recorder = hosting.recorder
+                _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
+                plan = replace(plan, run_id=plan.run_id or name, launch_id=plan.launch_id or name)
+                console.has_left = True  # a stop signal does not end the job while this node has no rank
+                rank = _wait_for_rank(
+                    hosting, pause, partial(_start_standbys, plan, address, standbys, stack)
+                )
+                console.has_left = False
+            if rank is None:
+                assert hosting.state.outcome is not None
+                return _exit_as_spare(hosting.state.outcome, console)
+            ranked = replace(plan, node_rank=rank, is_rank_assigned=plan.node_rank is None)
+            if (code := _run_groups(ranked, console, address, hosting, standbys)) is not None:
+                return code
+
+
+def _wait_for_rank(hosting: HostingThread, pause: Pause, on_spare: Callable[[], None]) -> int | None:
+    """Return this node's rank once it has one, or None if the job ends first."""
+    state, log_at = hosting.state, time.monotonic() + CLAIMS_S + 1
+    has_logged = False
+    while (rank := state.rank) is None:
+        hosting.check()
+        if state.has_job_exited(time.monotonic()):
+            return None
+        is_full = state.answer is not None and state.answer.ranked >= hosting.node_count
+        if not has_logged and (is_full or time.monotonic() > log_at):
+            has_logged = True
+            _log.warning("The job has all its nodes, so this node waits as a spare")
+            on_spare()
+        pause(POLL_S)
+    if has_logged:
+        _log.warning("This spare takes the place of node %d", rank)
+    return rank
+
+
+def _start_standbys(plan: JobPlan, address: Address, standbys: list[Standby], stack: ExitStack) -> None:
+    """With ``--warm-restart``, let a spare import ahead for each of the groups that it would run."""
+    if plan.node_rank is None and (preload := preloaded(plan.warm_restart)) is not None:
+        for placement in plan.placements:
+            environment = {**os.environ, **group_variables(plan, placement, address, os.environ)}
+            standby = Standby((str(plan.entrypoint), *plan.command), preload, environment)
+            standbys.append(stack.enter_context(closing(standby)))
+
+
+def _run_groups(
+    plan: JobPlan,
+    console: LaunchConsole,
+    address: Address,
+    hosting: HostingThread | None,
+    standbys: Sequence[Standby] = (),
+) -> int | None:
+    with ExitStack() as stack:
+        transport = ZmqMemberTransport(address.host, address.port, _load_keys(plan))
+        reporter = stack.enter_context(closing(Reporter(transport)))
+        return NodeLoop(plan, console, address, stack, standbys).run(reporter, hosting)
+
+
+def _exit_late(outcome: OutcomeView, console: LaunchConsole) -> int:
+    if groups := [each.group for each in outcome.departures if each.exit_code != DONE]:
+        _log.warning("%s", unsaved_warning(groups).text)
+        return DO_NOT_RETRY
+    return _exit_as_spare(outcome, console)
+
+
+def _exit_as_spare(outcome: OutcomeView, console: LaunchConsole) -> int:
+    console.open(f"The job has {outcome.outcome.name.lower()} at step {outcome.step}")
+    console.step, console.is_stopped = outcome.step, outcome.outcome is JobOutcome.STOPPED
+    return spare_exit_code(outcome)
+
+
+def _print_first_line(plan: JobPlan, console: LaunchConsole, address: Address, *, is_serving: bool) -> None:
+    where = socket.gethostname() if plan.max_nodes == 1 else f"{plan.max_nodes} nodes"
+    text = f"Running {os.path.basename(plan.script[0])} with {counted(plan.replicas, 'replica')} on {where}"
+    option = (
+        ("--checkpoint-dir", plan.checkpoint_dir)
+        if plan.meets_in_directory
+        else ("--lighthouse", str(address))
+    )
+    command = shlex.join(["procguard", "status", *option])
+    console.open(f"{text}. Started a lighthouse" if is_serving else text, command)
+
+
+@contextmanager
+def _interruptible(plan: JobPlan) -> Iterator[Pause]:
+    """Yield a ``sleep`` function that raises ``SignalException`` on a stop signal."""
+    stops, forwarded = handled_signals(plan)
+    signals: Queue[int] = Queue()
+
+    def pause(seconds: float) -> None:
+        with suppress(Empty):
+            if (number := signals.get(timeout=seconds)) not in forwarded:
+                raise SignalException(f"received {signal_name(number)}", number)
+
+    with stop_signals(signals.put, stops | forwarded):
+        yield pause
+    pause(0.0)
+
+
+def _load_keys(plan: JobPlan) -> MemberKeys | None:
+    """Load the keys for authenticating to the lighthouse. A single-node job may run without them."""
+    if plan.external_lighthouse is None:  # an embedded lighthouse does not use authentication
+        return None
+    path = TrainerSettings.read().keys
+    for placement in plan.placements:
+        with suppress(ConfigError):
+            return member_keys(path, str(placement.replica))
+    with suppress(*([ConfigError] if plan.max_nodes == 1 else [])):
+        return member_keys(path, process_name(os.getpid()))
+    return None

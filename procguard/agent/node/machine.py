@@ -1,0 +1,470 @@
+"""Decides which replica groups run on this node, and the node's exit code. Does no I/O.
+
+Each group has an *agent*, the thread that runs its workers and restarts them. This machine restarts an agent
+only if the agent itself fails, or if the job continues after it had appeared to end.
+
+The launcher reports the state of its groups to the lighthouse (the quorum server). The lighthouse replies
+with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
+unreachable, the launcher falls back on the last record that it received.
+
+A job can appear to have ended and then continue, for example if one replica leaves early or the script has
+several training phases. A group that stops because the job appears to have ended is therefore only *on hold*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+from typing import NamedTuple
+
+from procguard.agent.group.restarts import RestartBudget
+from procguard.agent.plan import JobPlan
+from procguard.exit_codes import (
+    DO_NOT_RETRY,
+    DONE,
+    FAILED,
+    LOST_PEERS,
+    SIGNAL_BASE,
+    STOPPED,
+    UNFIT_NODE,
+    USAGE,
+)
+from procguard.lighthouse.outcome.launchers import is_idle_restart
+from procguard.lighthouse.outcome.record import STOPS, JobRecord
+from procguard.report.console.events import Log, Topic
+from procguard.report.console.wording import counted
+from procguard.system.deadlines import SuspensionDetector
+from procguard.wire.messages import LeaveReason
+from procguard.wire.node_list_messages import Presence
+from procguard.wire.outcome_messages import (
+    Departure,
+    GroupReport,
+    JobOutcome,
+    LaunchReport,
+    LaunchStatus,
+    OutcomeView,
+)
+
+SINGLE_NODE_TIMEOUT_S, MULTI_NODE_TIMEOUT_S = 5.0, 60.0
+"""How long to wait for a lighthouse reply before determining the job's outcome locally.
+
+Multi-node jobs wait longer, because only the lighthouse knows the state of the other nodes.
+"""
+AGENT_EXIT_GRACE_S = 5.0
+LATE_EXIT_S = 10.0
+"""Log the replicas that are still running this long after the job has finished."""
+_FINAL_EXIT_CODES = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
+"""Exit codes after which an agent is not restarted."""
+
+
+class AgentStatus(NamedTuple):
+    """The latest status that an agent and its workers have reported to the launcher."""
+
+    attempt: int = 0
+    """The number of the agent's current attempt to run its workers, counted from 1."""
+    step: int | None = None
+    """The latest training step since the workers last started."""
+    has_final_result: bool = False
+    """Whether the agent is exiting and must not be restarted, such as after success."""
+    departure: Departure | None = None
+    has_trainer: bool = False
+    """Whether ``--auto-prepare`` has found a trainer, which may only evaluate and never join."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartAgent:
+    group: str
+
+
+@dataclass(frozen=True, slots=True)
+class StopAgent:
+    """Stop a group without letting it save a checkpoint."""
+
+    group: str
+    force: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    code: int
+    has_left: bool = False
+    """Whether the job is still running on other nodes."""
+
+
+Effect = StartAgent | StopAgent | Log | Exit
+
+
+class _State(Enum):
+    PENDING = auto()
+    RUNNING = auto()
+    STOPPING = auto()
+    EXITED = auto()
+    """The agent has exited, and the launcher has not yet decided whether to restart it."""
+    ON_HOLD = auto()
+    DONE = auto()
+    """The agent is not running and will not be restarted. This does not imply success."""
+
+
+@dataclass
+class _Group:
+    budget: RestartBudget
+    state: _State = _State.PENDING
+    status: AgentStatus = field(default_factory=AgentStatus)
+    starts: int = 0
+    exit_code: int = 0
+    exit_text: str = ""
+    was_stopped: bool = False
+    kill_at: float = inf
+    finished_step: int | None = None
+    """The step at which the group completed training, until it exits successfully."""
+
+
+class NodeMachine:
+    """The state machine. Feed it events, send ``report()`` to the lighthouse, and call ``step``."""
+
+    def __init__(self, plan: JobPlan, groups: Sequence[str], now: float) -> None:
+        self._plan = plan
+        self._groups = {
+            name: _Group(RestartBudget(plan.max_restarts, reset_on_progress=plan.resets_restarts))
+            for name in groups
+        }
+        self.stop_timeout_s = plan.shutdown_timeout + AGENT_EXIT_GRACE_S
+        self._serial = 1
+        self._status: LaunchStatus | None = None
+        self._last_known: LaunchStatus | None = None
+        """The last lighthouse reply that included a job record."""
+        self._received_at = now
+        self._suspensions = SuspensionDetector(now)
+        self._signal: int | None = None
+        self._lost_steps_at_start = self._lost_steps_logged = 0
+        self._log_late_at: float | None = None
+        self._has_logged_unjoined = self._prepared_nothing = False
+        self.hosts_lighthouse = False
+        self.has_successor = False
+        """Whether another node would host the lighthouse, and a spare could take this node's place."""
+        self.forbids_restarts = False
+        """Whether the agents are forbidden to restart failed workers, because the job has ended.
+
+        If training has finished, restarts are allowed until a replica exits successfully.
+        """
+
+    def observe(self, name: str, status: AgentStatus) -> None:
+        group = self._groups[name]
+        if group.state in (_State.RUNNING, _State.STOPPING):
+            self._serial += status.departure != group.status.departure
+            group.status = status
+            if status.step is not None:
+                group.budget.record_progress()
+            if status.departure is not None and status.departure.reason is LeaveReason.FINISHED:
+                group.finished_step = status.departure.step
+
+    def agent_exited(self, name: str, exit_code: int, text: str) -> None:
+        """Call this after passing the agent's last status to ``observe``. Negative codes are signals."""
+        group = self._groups[name]
+        group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
+        group.exit_code, group.exit_text = exit_code if exit_code >= 0 else SIGNAL_BASE - exit_code, text
+        group.finished_step = None if exit_code == DONE else group.finished_step
+        self._serial += 1
+
+    def signaled(self, number: int) -> None:
+        """Record a stop signal. The caller must forward it to the agents."""
+        self._signal = self._signal or number
+
+    def receive(self, status: LaunchStatus, now: float) -> None:
+        self._received_at = now
+        if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
+            return
+        self._status = status
+        if status.record is not None:
+            if self._last_known is None:
+                self._lost_steps_at_start = self._lost_steps_logged = status.record.lost_steps
+            self._last_known = status
+
+    def inherit(self, outcome: OutcomeView) -> None:
+        """Adopt the final outcome that an exited lighthouse has left behind, to report it to the next one."""
+        if outcome.is_final and (known := self._last_known) is not None:
+            self._last_known = known._replace(record=outcome)
+
+    def report(self) -> LaunchReport:
+        plan, known = self._plan, self._last_known
+        return LaunchReport(
+            plan.run_id,
+            plan.launch_id,
+            self._serial,
+            plan.replicas,
+            plan.node_rank or 0,
+            plan.has_per_node_launch_id,
+            tuple([self._report(name, group) for name, group in self._groups.items()]),
+            known.epoch if known else 0,
+            known.record if known else None,
+        )
+
+    @property
+    def outcome(self) -> OutcomeView:
+        """The last job record that the lighthouse sent."""
+        return (self._last_known.record if self._last_known else None) or OutcomeView()
+
+    @property
+    def has_started(self) -> bool:
+        return any(group.starts for group in self._groups.values())
+
+    def step(self, now: float) -> list[Effect]:
+        """Return the effects that the caller must execute. Call this several times per second."""
+        self._received_at += self._suspensions.tick(now)
+        return list(self._step(now))
+
+    def _step(self, now: float) -> Iterator[Effect]:
+        status = self._current_status(now)
+        view = status.record if status else None
+        if view is not None:
+            has_succeeded = any(each.exit_code == DONE for each in view.departures)
+            self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
+            if view.lost_steps > self._lost_steps_logged:
+                steps = counted(view.lost_steps - self._lost_steps_logged, "step")
+                yield Log(f"The job lost {steps}: it {view.last_loss}")
+                self._lost_steps_logged = view.lost_steps
+            yield from self._log_late_groups(view, now)
+            yield from self._log_unjoined_groups(view)
+        serial = self._serial
+        for name, group in self._groups.items():
+            yield from self._step_group(name, group, status, now)
+        is_idle = all(group.state in (_State.DONE, _State.ON_HOLD) for group in self._groups.values())
+        # Do not exit in the same call that changed a group's state: the lighthouse must be notified first.
+        if is_idle and serial == self._serial:
+            if self._signal is not None:
+                yield from self._exit(SIGNAL_BASE + self._signal, view)
+            elif (code := self._exit_code(status)) is not None and not self._is_awaiting_ack(view, now):
+                yield from self._exit(code, view)
+
+    def _log_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
+        if view.outcome is not JobOutcome.FINISHED:
+            self._log_late_at = None
+        elif self._log_late_at is None:
+            self._log_late_at = now + LATE_EXIT_S
+        elif now >= self._log_late_at:
+            self._log_late_at = inf
+            if names := [name for name, group in self._groups.items() if group.state is _State.RUNNING]:
+                yield Log(
+                    f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
+                )
+
+    def _log_unjoined_groups(self, view: OutcomeView) -> Iterator[Effect]:
+        """Warn once if a group ran to its end without joining. Only a trainer's departure has an attempt."""
+        if self._has_logged_unjoined or self._plan.replicas == 1:
+            return
+        for each in view.departures:
+            group = self._groups.get(each.group)
+            if group is None or each.attempt or each.exit_code != DONE or group.status.departure:
+                continue
+            if group.starts == 1 and group.status.attempt <= 1:
+                self._has_logged_unjoined = True
+                self._prepared_nothing = self._plan.auto_prepare and not group.status.has_trainer
+                fix = "Add --auto-prepare for a Transformers or Lightning script, or call"
+                if self._prepared_nothing:
+                    fix = "The job fails, because --auto-prepare found no Trainer to prepare. Call"
+                yield Log(
+                    f"Replica {each.group} exited without joining the job, so it ran as an independent copy. "
+                    f"{fix} prepare() in a training loop"
+                )
+                return
+
+    def _current_status(self, now: float) -> LaunchStatus | None:
+        """Return the lighthouse's reply to the latest report, or None while the reply is pending.
+
+        Computes the status locally if the lighthouse has timed out.
+        """
+        limit_s = SINGLE_NODE_TIMEOUT_S if self._plan.max_nodes == 1 else MULTI_NODE_TIMEOUT_S
+        if now - self._received_at < limit_s:
+            return self._status if self._status and self._status.serial == self._serial else None
+        record, groups = JobRecord(), self.report().groups
+        record.replicas = self._plan.replicas
+        if self._last_known is not None and self._last_known.record is not None:
+            record.restore(self._last_known.record)
+        for group in groups:
+            record.report(group)
+        view = record.view(is_running=any(group.exit_code is None for group in groups))
+        obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
+        return LaunchStatus(0, self._serial, view, obsolete)
+
+    def _step_group(
+        self, name: str, group: _Group, status: LaunchStatus | None, now: float
+    ) -> Iterator[Effect]:
+        view = status.record if status else None
+        if group.state is _State.EXITED:
+            yield from self._handle_exit(name, group, view)
+        elif group.state is _State.STOPPING and now >= group.kill_at:
+            group.kill_at = inf
+            yield StopAgent(name, force=True)
+        elif self._signal is not None:
+            if group.state is _State.PENDING:
+                group.state = _State.DONE
+        elif group.state is _State.PENDING:
+            if self._plan.max_nodes == 1 or self._last_known is not None:
+                yield self._start(name, group)
+        elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
+            group.state, group.kill_at = _State.STOPPING, now + self.stop_timeout_s
+            yield Log(f"Stopping replica {name}: the job has ended without it")
+            yield StopAgent(name)
+        elif group.state is _State.ON_HOLD and view is not None and _should_resume(view, group):
+            yield Log(f"Restarting replica {name}: the job has continued")
+            yield self._start(name, group)
+
+    def _handle_exit(self, name: str, group: _Group, view: OutcomeView | None) -> Iterator[Effect]:
+        if self._signal is not None or (group.exit_code == DONE and not group.was_stopped):
+            self._set_state(group, _State.DONE)
+            return
+        if view is None:
+            view = self._last_known.record if self._last_known else None
+            if self._has_final_result(group) or group.was_stopped:
+                return  # the job's outcome determines whether this exit is a failure
+        if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
+            self._set_state(group, _State.ON_HOLD)
+        elif not self._has_final_result(group) and group.budget.try_consume():
+            yield Log(
+                f"Restarting the agent of replica {name}: {group.exit_text}",
+                Topic.AGENT_RESTART,
+                name,
+                group.exit_text,
+                group.status.step,
+            )
+            yield self._start(name, group)
+        else:
+            self._set_state(group, _State.DONE)
+            departure = group.status.departure
+            has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
+            how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
+            yield Log(f"Replica {name} {how}", Topic.ABANDONED, name, how)
+
+    def _has_final_result(self, group: _Group) -> bool:
+        return group.status.has_final_result or group.exit_code in _FINAL_EXIT_CODES
+
+    def _start(self, name: str, group: _Group) -> Effect:
+        group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1
+        group.exit_code, group.was_stopped = DONE, False
+        self._serial += 1
+        return StartAgent(name)
+
+    def _set_state(self, group: _Group, state: _State) -> None:
+        group.state = state
+        self._serial += 1
+
+    def _report(self, name: str, group: _Group) -> GroupReport:
+        status, has_ended = group.status, group.state in (_State.DONE, _State.ON_HOLD) and group.starts > 0
+        is_restart = status.attempt > 1 or group.starts > 1
+        return GroupReport(
+            name, is_restart, status.step, status.departure, group.exit_code if has_ended else None
+        )
+
+    def _is_awaiting_ack(self, view: OutcomeView | None, now: float) -> bool:
+        """Whether to delay exiting until the lighthouse acknowledges this node's final report.
+
+        Without that report, other nodes would not know that the job has ended, and would restart training.
+        """
+        if self._plan.max_nodes == 1 or view is None or not view.is_final:
+            return False
+        is_delivered = self._status is not None and self._status.serial == self._serial
+        return not is_delivered and now - self._received_at < self._plan.quorum_timeout_s
+
+    def _exit_code(self, status: LaunchStatus | None) -> int | None:
+        """Return this node's exit code, or None if the node cannot exit yet.
+
+        The exit code may depend on other nodes. If this node hosts the lighthouse, it must also exit last.
+        """
+        if status is None or (view := status.record) is None:
+            return None
+        groups = self._groups.values()
+        hands_over = self.has_successor and all(group.exit_code == UNFIT_NODE for group in groups)
+        if status.other_groups_running and self.hosts_lighthouse and not hands_over:
+            return None
+        failure = next(
+            (group.exit_code for group in groups if group.exit_code and not group.was_stopped), None
+        )
+        if view.outcome is JobOutcome.FINISHED:
+            exit_codes = {each.exit_code for each in view.departures}
+            if DONE in exit_codes or (None in exit_codes and not status.epoch):
+                return FAILED if self._failed_writer(view) else DONE
+            return None if status.other_groups_running else failure or FAILED
+        if view.is_final:
+            return STOPPED
+        if failure is not None:
+            return failure
+        if any(group.status.departure and group.status.departure.reason in STOPS for group in groups):
+            return STOPPED
+        if status.other_groups_running:
+            return None
+        if view.outcome is JobOutcome.STOPPED:
+            return STOPPED
+        return FAILED if status.epoch or self._plan.max_nodes == 1 else LOST_PEERS
+
+    def _failed_writer(self, view: OutcomeView) -> str:
+        """With ``--auto-prepare``, only the first replica saves the script's results."""
+        first = min(view.departures, key=lambda each: each.group, default=None)
+        return first.group if self._plan.auto_prepare and first and first.exit_code else ""
+
+    def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
+        view = view or self.outcome
+        has_left = view.outcome is JobOutcome.RUNNING and self._plan.max_nodes > 1
+        if self._prepared_nothing and code == DONE:
+            code = USAGE
+        elif view.outcome is JobOutcome.FINISHED:
+            failed = sum(group.exit_code != DONE for group in self._groups.values())
+            if (writer := self._failed_writer(view)) and self._signal is None:
+                yield Log(
+                    f"Training finished at step {view.step}, but replica {writer}, which saves the results, "
+                    "failed afterward. Run the command again to save them from the last checkpoint",
+                    Topic.RESULT,
+                )
+            elif code != DONE and self._signal is None:
+                yield Log(
+                    f"Training finished at step {view.step}, but no replica exited successfully afterward",
+                    Topic.RESULT,
+                )
+            elif failed and self._signal is None:
+                yield Log(
+                    f"The job finished, but {failed} of the replicas on this node failed or were stopped",
+                    Topic.DETAIL,
+                )
+        elif view.step and not has_left:
+            how = "was stopped on request" if code == STOPPED or self._signal else "failed"
+            yield Log(f"The job {how} at step {view.step}, before it finished", Topic.DETAIL)
+        if lost := view.lost_steps - self._lost_steps_at_start:
+            yield Log(f"The job lost {counted(lost, 'step')} in total", Topic.RESULT)
+        unsaved = [
+            name
+            for name, group in self._groups.items()
+            if group.finished_step is not None and group.finished_step >= view.step
+        ]
+        if self._plan.is_named_launch and code == DONE and unsaved:  # another replica's success is no excuse
+            yield unsaved_warning(unsaved)
+            code = DO_NOT_RETRY
+        yield Exit(code, has_left)
+
+
+def unsaved_warning(groups: Sequence[str]) -> Log:
+    """The node then exits with ``DO_NOT_RETRY``, so that a scheduler does not count the job as complete."""
+    return Log(
+        f"Training finished, but replica {', '.join(groups)} did not exit successfully afterward, so the "
+        "final model may not be saved. Run the job again with a new PROCGUARD_LAUNCH_ID to resume from its "
+        "checkpoint"
+    )
+
+
+def spare_exit_code(outcome: OutcomeView) -> int:
+    """Return the exit code of a node that had no rank when the job ended."""
+    if outcome.outcome is JobOutcome.FINISHED:
+        return DONE if any(each.exit_code in (None, DONE) for each in outcome.departures) else FAILED
+    return STOPPED if outcome.outcome is JobOutcome.STOPPED else FAILED
+
+
+def presence_after(exit_code: int) -> Presence:
+    """Return what a node tells the lighthouse as it exits, which decides whether a spare replaces it."""
+    is_scripts_fault = DONE < exit_code < SIGNAL_BASE and exit_code != UNFIT_NODE
+    return Presence.FAILED if is_scripts_fault else Presence.LEAVING
+
+
+def _should_resume(view: OutcomeView, group: _Group) -> bool:
+    if view.is_final or view.outcome is JobOutcome.FINISHED:
+        return False
+    return view.outcome is JobOutcome.RUNNING or group.was_stopped

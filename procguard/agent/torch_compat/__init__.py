@@ -1,3 +1,0 @@
-"""Support for torchelastic's ``RendezvousHandler``, ``LogsSpecs`` and the like. torch is imported lazily."""
-
-from __future__ import annotations

@@ -1,0 +1,128 @@
+"""Combines the imports that the workers reported into a list of modules to preload. Does no I/O.
+
+To speed up restarts, a *standby* process imports these modules in advance and later forks the new workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from procguard.agent.workers.environment import ERROR_FILE
+from procguard.agent.workers.safe_packages import SAFE_PACKAGES
+from procguard.hook.locations import unlisted_package
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
+
+PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, PROCESS_TAGS_VARIABLE)
+PER_NODE_ENV_VARS = (
+    *("RANK", "GROUP_RANK", "ROLE_RANK", "MASTER_ADDR"),
+    *("REPLICA_GROUP_ID", "PROCGUARD_LIGHTHOUSE"),
+)
+"""The environment variables that a spare cannot know until it replaces a node."""
+
+EnvChanges = dict[str, str | None]
+"""Environment variables that a worker had set or unset (None) by the time it imported a module."""
+
+
+class NodeImports(Struct, frozen=True):
+    """A worker's import report, as one node publishes it for the spares."""
+
+    modules: list[tuple[str, str, int]]
+    changes: list[EnvChanges]
+    own: list[str]
+    volatile: list[str]
+    environment: dict[str, str]
+    """The variables that the agent set for the worker."""
+    key: str = ""
+    """Identifies the job and its command."""
+
+    def __post_init__(self) -> None:
+        if not all(0 <= index < len(self.changes) for _, _, index in self.modules):
+            raise ValueError("a module refers to environment changes that do not exist")
+
+
+class Plan:
+    """The modules to preload, in import order.
+
+    Args:
+        command: The workers' command line. A package run with ``-m`` is user code, which is never preloaded.
+        packages: Glob patterns for packages to preload besides the standard library and ``SAFE_PACKAGES``.
+    """
+
+    def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
+        self.unsafe: dict[str, str] = {}
+        """The modules that are not fork-safe. Each value explains why."""
+        self.unlisted: dict[str, None] = {}
+        """An ordered set of the packages that the workers import but that are not allowlisted."""
+        self._packages = [*SAFE_PACKAGES, *packages]
+        self._modules: dict[str, tuple[str, EnvChanges]] = {}
+        self._user_modules: set[str] = set()
+        self._volatile = set(PER_RESTART_ENV_VARS)
+        """The environment variables that differ between workers or between restarts."""
+        for option, value in pairwise(command[1:]):
+            if option == "-m" and not value.startswith("procguard."):
+                self._user_modules.add(value.partition(".")[0])
+            if option == "-m" or not option.startswith("-"):
+                break
+
+    def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
+        """Merge the workers' import reports and environments into the plan. Return whether it changed."""
+        before = len(self._modules), len(self._user_modules), len(self._volatile)
+        for report in reports:
+            self._user_modules.update(report["own"])
+            for name, file, index in report["modules"]:
+                if name in self._modules:
+                    continue
+                if package := unlisted_package(file, self._packages):
+                    self.unlisted[package] = None
+                else:
+                    self._modules[name] = file, report["changes"][index]
+        self._volatile |= _keys_that_differ([set(environment.items()) for environment in environments])
+        self._volatile |= _keys_that_differ(
+            [{item for changes in report["changes"] for item in changes.items()} for report in reports]
+        )
+        return before != (len(self._modules), len(self._user_modules), len(self._volatile))
+
+    def add_nodes(self, nodes: Sequence[NodeImports]) -> dict[str, str]:
+        """Merge other nodes' imports into the plan. Return the variables on which all their workers agree."""
+        self._volatile.update(PER_NODE_ENV_VARS, *(node.volatile for node in nodes))
+        self.add([asdict(node) for node in nodes], [node.environment for node in nodes])
+        return {key: value for key, value in nodes[0].environment.items() if key not in self._volatile}
+
+    def node_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> NodeImports:
+        """Return what to publish for the spares, given a worker's report that was passed to ``add``."""
+        own, volatile = sorted(self._user_modules), sorted(self._volatile)
+        return NodeImports(report["modules"], report["changes"], own, volatile, environment)
+
+    def is_as_strict_as(self, other: Plan) -> bool:
+        """Return whether every module that is unsafe under ``other`` is also unsafe under this plan."""
+        return self._volatile >= other._volatile and self._user_modules >= other._user_modules
+
+    def request(self) -> dict[str, Any]:
+        """Return the message that tells the standby which modules to import, and in which environment."""
+        modules: list[Any] = []
+        changes: list[EnvChanges] = [{}]
+        skipped = self._user_modules | self.unsafe.keys()
+        for name, (file, change) in self._modules.items():
+            parts = name.split(".")
+            if skipped.isdisjoint(".".join(parts[: count + 1]) for count in range(len(parts))):
+                if change != changes[-1]:
+                    changes.append(change)
+                modules.append([name, file, len(changes) - 1])
+        return {
+            "modules": modules,
+            "changes": changes,
+            "packages": self._packages,
+            "own": sorted(self._user_modules),
+            "volatile": sorted(self._volatile),
+        }
+
+
+def _keys_that_differ(variables: Sequence[set[tuple[str, Any]]]) -> set[str]:
+    if not variables:
+        return set()
+    return {key for key, _ in set.union(*variables) - set.intersection(*variables)}

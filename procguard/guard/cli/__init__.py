@@ -1,0 +1,3 @@
+"""The subcommands of ``procguard`` that control a guard."""
+
+from __future__ import annotations

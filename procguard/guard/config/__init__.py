@@ -1,0 +1,3 @@
+"""The schema and the loader of the guard's configuration file."""
+
+from __future__ import annotations

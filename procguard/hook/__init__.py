@@ -1,0 +1,68 @@
+"""The hook: code that ``procguard-run`` loads into each Python worker before the training script starts.
+
+``startup/sitecustomize.py`` imports this package under a private name, because the worker's interpreter may
+not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
+
+- ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
+- ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
+- ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
+- ``joining`` applies ``--auto-prepare``, and warns about a replica that trains on its own.
+- ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
+- ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
+  that has already imported the script's packages.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import suppress
+from typing import Any
+
+VARIABLE = "PROCGUARD_HOOK"
+"""The environment variable that holds the hook's settings as JSON. See ``procguard.agent.workers.hook``."""
+
+# Makes the modules of procguard/system importable, such as ``.stacks``.
+__path__.append(os.path.join(os.path.dirname(os.path.dirname(__file__)), "system"))
+
+
+def install() -> None:
+    """Start the hook. In the standby process, this blocks, and returns only in the workers that it forks."""
+    if VARIABLE not in os.environ:
+        return
+    if "standby" in json.loads(os.environ[VARIABLE]):
+        from . import standby
+
+        standby.serve()
+    settings = take_settings()
+    is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
+    if settings.get("auto_prepare") or is_replicated:
+        from . import joining
+
+        if settings.get("auto_prepare"):
+            joining.auto_prepare()
+        if is_replicated and os.environ.get("RANK") == "0":
+            joining.warn_at_first_independent_step()
+    try:
+        from . import build_lock, monitor, tracebacks
+
+        build_lock.install()
+        tracebacks.install(settings["prefix"])
+        monitor.Monitor(settings).start()
+    except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
+        print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)
+    if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":
+        with suppress(KeyError, ValueError):  # a wrapper script may have unset MASTER_PORT
+            from . import default_store
+
+            default_store.DefaultStore(settings).install()
+
+
+def take_settings() -> dict[str, Any]:
+    """Return the settings and remove the hook from the environment, so that subprocesses do not load it."""
+    settings: dict[str, Any] = json.loads(os.environ.pop(VARIABLE))
+    paths = [path for path in os.environ.pop("PYTHONPATH", "").split(os.pathsep) if path != settings["path"]]
+    if paths:
+        os.environ["PYTHONPATH"] = os.pathsep.join(paths)
+    return settings

@@ -1,0 +1,287 @@
+"""Tracks the launchers of an embedded lighthouse, assigns their ranks, and enforces the lease. Does no I/O.
+
+``wire.node_list_messages`` defines the terms, and ``agent.discovery.hosting`` is the launchers' side.
+
+The lighthouse *retires* when a launcher may have replaced it. This fence is here and not in the owner, so
+that it also holds while the owner is frozen.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from procguard.lighthouse.events import LighthouseOptions, Outbox
+from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.member_list import drop_oldest
+from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
+from procguard.lighthouse.outcome.launches import Launches
+from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
+from procguard.lighthouse.rendezvous.run import Run
+from procguard.wire.messages import Incarnation, clipped
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest, Presence
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.rendezvous_messages import RunEnd
+
+SILENT_S = 3.0
+"""A launcher that is out of contact for this long may be about to take over."""
+RENEWALS_REMEMBERED = 60
+"""A silent launcher is forgotten after this many lease renewals. By then, it is not allowed to take over."""
+CLAIMS_S = 5.0
+"""After a restart or a stall, the time that launchers get to claim their ranks before spares take them."""
+DOUBT_S = 10.0
+"""How long a launcher with another command than the owner's waits for signs that it is of another job."""
+OTHER_JOB = "another job, with another command, uses this address and port"
+_PREDECESSOR = ""
+"""The token that stands for all launchers that only an earlier lighthouse has known."""
+
+
+@dataclass
+class _Launcher:
+    heard_at: float
+    heard_number: int
+    """The lease number at ``heard_at``."""
+    host: str = ""
+    command: str = ""
+    can_succeed: bool = False
+    rank: int | None = None
+    grant: Incarnation | None = None
+    was_spare: bool = False
+    """Whether this lighthouse has chosen the launcher's rank."""
+    barred: set[int] = field(default_factory=set)
+    """The ranks on which the script failed while this launcher was a spare."""
+
+
+class NodeList:
+    """The launchers of the owner's job.
+
+    Attributes:
+        lease_until: the time from which the lighthouse must call ``retire_if_replaceable`` before each event.
+    """
+
+    def __init__(
+        self,
+        options: LighthouseOptions,
+        launches: Launches,
+        runs: Mapping[str, Run],
+        ids: IdSequence,
+        outbox: Outbox,
+        now: float,
+    ) -> None:
+        # A successor whose owner freezes before its first update must not stay unfenced.
+        self.lease_until = now + CLAIMS_S if options.restarted and options.owner else inf
+        self.is_retired = False
+        self._owner, self._launch = options.owner, options.launch
+        self._launches, self._runs, self._ids, self._outbox = launches, runs, ids, outbox
+        self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
+        self._claims_until = now + CLAIMS_S if options.restarted else now
+        self._by_rank: dict[int, _Launcher] = {}
+        self._other_commands: set[str] = set()
+        """The commands of other jobs that have tried to use the owner's port."""
+        self._doubted_since: dict[str, float] = {}
+        self._directory = ""
+        self._number = self._grants = 0
+        self._is_lease_lost = self._has_failure = False
+        self._counted_at, self._counts = -inf, (0, 0, False)
+
+    # --- the lease
+
+    def update_lease(self, peer: bytes, update: LeaseUpdate, now: float) -> None:
+        if update.owner != self._owner:
+            return
+        if not self._number:
+            for launcher in self._launchers.values():
+                launcher.heard_number = update.number
+        self._number = max(self._number, update.number)
+        self._is_lease_lost |= update.is_lost
+        valid_until = inf if update.valid_until is None else update.valid_until
+        self.lease_until = -inf if self._is_lease_lost else valid_until
+        if now < self.lease_until:
+            for token, launcher in list(self._launchers.items()):
+                if launcher.rank is None and self._is_forgotten(launcher):
+                    del self._launchers[token]
+
+    def retire_if_replaceable(self, now: float) -> bool:
+        """Call this while the lease has lapsed. A lapse alone is harmless if all launchers are in contact."""
+        if self._is_lease_lost or any(
+            token != self._owner and now - each.heard_at >= SILENT_S and not self._is_forgotten(each)
+            for token, each in self._launchers.items()
+        ):
+            self.is_retired, self.lease_until = True, -inf
+            self._outbox.log("Retiring, because another node may host the job now", level=logging.WARNING)
+        return self.is_retired
+
+    def stalled(self, gap_s: float, now: float) -> None:
+        if gap_s >= SILENT_S:
+            self._claims_until = now + CLAIMS_S
+
+    def _is_forgotten(self, launcher: _Launcher) -> bool:
+        return self._number - launcher.heard_number > RENEWALS_REMEMBERED
+
+    # --- ranks
+
+    def request(self, peer: bytes, request: NodeListRequest, now: float) -> None:
+        answer = NodeListAnswer(self._ids.epoch, self._owner, self._launch, self.is_retired)
+        owner = self._launchers.get(self._owner)
+        if self._owner and request.launch == self._launch:
+            if request.presence is Presence.VISITING and request.rank == 0 and owner:
+                self._other_commands |= {request.command} - {owner.command}
+            if request.presence is Presence.PRESENT and not self.is_retired and self._doubts(request, now):
+                self._remove(request)
+                problem = OTHER_JOB if owner else "the lighthouse is starting"
+                answer = answer._replace(problem=problem, is_other_job=owner is not None)
+            else:
+                self._directory = self._directory or request.directory
+                if not self.is_retired and request.presence is not Presence.VISITING:
+                    answer = self._admit(answer, request, now)
+                answer = answer._replace(directory=self._directory, lease_number=self._number)
+        present, ranked, has_successor = self._count(now)
+        outcome = self._outcome(request.job_id, now)
+        self._outbox.send(
+            peer,
+            answer._replace(present=present, ranked=ranked, has_successor=has_successor, outcome=outcome),
+        )
+
+    def _doubts(self, request: NodeListRequest, now: float) -> bool:
+        """Return whether the launcher may be of another job with the same address and settings.
+
+        A job may run different commands on its nodes. But it has one node 0, and needs no other command if
+        the owner's already fills it.
+        """
+        owner = self._launchers.get(self._owner)
+        if request.command in self._other_commands and request.token in self._doubted_since:
+            return True
+        if not request.unnamed_nodes or request.token == self._owner or request.token in self._launchers:
+            return False
+        if owner is None or request.command == owner.command:
+            return owner is None
+        alike = sum(
+            each.command == owner.command and now - each.heard_at < SILENT_S
+            for each in self._launchers.values()
+        )
+        if request.command in self._other_commands or alike >= request.unnamed_nodes:
+            return True
+        drop_oldest(self._doubted_since, GROUPS_KEPT_MAX)
+        return now - self._doubted_since.setdefault(request.token, now) < DOUBT_S
+
+    def _admit(self, answer: NodeListAnswer, request: NodeListRequest, now: float) -> NodeListAnswer:
+        if request.presence is not Presence.PRESENT:
+            self._remove(request)
+            return answer
+        launcher = self._launchers.get(request.token)
+        if launcher is None:
+            if len(self._launchers) >= GROUPS_KEPT_MAX:
+                return answer._replace(problem=f"the job has {GROUPS_KEPT_MAX} nodes, which is the limit")
+            launcher = self._launchers[request.token] = _Launcher(now, self._number)
+            self._counted_at = -inf
+        self._ids.observe(request.epoch, request.host)
+        launcher.host, launcher.command = request.host, request.command
+        # A launcher that gets no answers may take over, even though its requests arrive.
+        launcher.heard_at, launcher.heard_number = now - request.silent_s, self._number
+        launcher.can_succeed = request.can_succeed
+        problem = ""
+        if launcher.rank is None and request.rank is not None:
+            problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
+        elif launcher.rank is None and request.node_count and not self._outcome(request.job_id, now):
+            self._assign_spare(launcher, request, now)
+        problem = problem if request.is_rank_fixed else ""
+        return answer._replace(rank=launcher.rank, grant=launcher.grant, problem=problem)
+
+    def _claim(
+        self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
+    ) -> str:
+        other, unset = self._by_rank.get(rank), Incarnation(0, 0)
+        if other is not None and other.was_spare and grant and not self._has_trained(job_id, other):
+            grant = None  # a returning node may have the only state, so it gets a newer grant than the spare
+        elif other is not None:
+            is_replaced = grant is None and now - other.heard_at >= SILENT_S and now >= self._claims_until
+            if not is_replaced and (grant or unset) <= (other.grant or unset):
+                return clipped(f"node rank {rank} is already used by {other.host}")
+        self._assign(launcher, rank, grant)
+        return ""
+
+    def _assign_spare(self, launcher: _Launcher, request: NodeListRequest, now: float) -> None:
+        if now < self._claims_until or now - launcher.heard_at >= SILENT_S:
+            return
+        for rank in range(min(request.node_count, GROUPS_KEPT_MAX)):
+            other = self._by_rank.get(rank)
+            is_free = other is None or (
+                now - other.heard_at >= LAUNCHER_SILENCE_S and not self._is_training(request.job_id, rank)
+            )
+            if is_free and rank not in launcher.barred:
+                if not self._awaits_last_copy(request.job_id):
+                    self._assign(launcher, rank, None, was_spare=True)
+                return
+
+    def _is_training(self, job_id: str, rank: int) -> bool:
+        """Return whether a node's replicas are alive, which they can be while their launcher is stopped."""
+        launch = self._launches.latest.get(job_id)
+        if launch is None or rank not in launch.nodes:
+            return False
+        return any(
+            name in launch.members and launch.members[name].live for name in launch.nodes[rank].running
+        )
+
+    def _has_trained(self, job_id: str, launcher: _Launcher) -> bool:
+        """Return whether a worker on the launcher's host was in the last quorum."""
+        launch = self._launches.latest.get(job_id)
+        slots = [slot for each in launch.holders.values() for slot in each.slots.values()] if launch else []
+        return any(slot.process.host == launcher.host for slot in slots)
+
+    def _awaits_last_copy(self, job_id: str) -> bool:
+        """Return whether a rendezvous waits for a silent node, because its replica has the only state.
+
+        A spare could not train before that wait ends, and would make the node stop its workers if it returns.
+        """
+        launch = self._launches.latest.get(job_id)
+        rounds = [run.round for run in self._runs.values() if run.round and not run.cancel_reason]
+        replicas = {node.offer.replica for each in rounds for node in each.nodes}
+        return launch is not None and any(
+            not (member.live and member.complete) and launch.may_lose_state_without(member)
+            for each in replicas
+            if each and each.job_id == job_id and (member := launch.members.get(each.group))
+        )
+
+    def _assign(
+        self, launcher: _Launcher, rank: int, grant: Incarnation | None, *, was_spare: bool = False
+    ) -> None:
+        if (other := self._by_rank.get(rank)) is not None:
+            other.rank = other.grant = None
+        self._grants += 1
+        launcher.rank, launcher.grant = rank, grant or Incarnation(self._ids.epoch, self._grants)
+        self._by_rank[rank], self._counted_at, launcher.was_spare = launcher, -inf, was_spare
+
+    def _remove(self, request: NodeListRequest) -> None:
+        launcher, self._counted_at = self._launchers.pop(request.token, None), -inf
+        if launcher is not None and launcher.rank is not None:
+            del self._by_rank[launcher.rank]
+            if request.presence is Presence.FAILED and not request.is_rank_fixed:
+                self._has_failure = True
+                for each in self._launchers.values():
+                    each.barred.add(launcher.rank)
+
+    def _count(self, now: float) -> tuple[int, int, bool]:
+        """Return the answer's counts. They are cached, because every launcher requests them."""
+        if now - self._counted_at >= SILENT_S / 10:
+            alive = {
+                token: each
+                for token, each in self._launchers.items()
+                if now - each.heard_at < LAUNCHER_SILENCE_S
+            }
+            ranked = sum(each.rank is not None for each in alive.values())
+            has_successor = any(each.can_succeed for token, each in alive.items() if token != self._owner)
+            self._counted_at, self._counts = now, (len(alive), ranked, has_successor)
+        return self._counts
+
+    def _outcome(self, job_id: str, now: float) -> OutcomeView | None:
+        if (run := self._runs.get(job_id)) is not None and run.end is not RunEnd.OPEN:
+            outcome = JobOutcome.FINISHED if run.end is RunEnd.SUCCEEDED else JobOutcome.FAILED
+            return OutcomeView(outcome, is_final=True)
+        if (launch := self._launches.latest.get(job_id)) is None:
+            return None
+        if launch.current_record().is_final:
+            return launch.view(now)
+        has_failed = self._has_failure and not self._count(now)[1]
+        return launch.view(now)._replace(outcome=JobOutcome.FAILED) if has_failed else None

@@ -1,0 +1,90 @@
+"""What the launcher knows about its groups and their workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Started(NamedTuple):
+    """The workers of an attempt are starting. ``restarts`` counts only the restarts after failures."""
+
+    attempt: int
+    restarts: int
+    max_restarts: int | None
+    hosts: list[str]
+
+
+class Stepped(NamedTuple):
+    """The latest step. ``idle_s`` is the time without any progress, outside declared pauses."""
+
+    step: int
+    idle_s: float = 0.0
+
+
+class Interrupted(NamedTuple):
+    """The attempt has ended early.
+
+    Attributes:
+        text: A clause, such as "rank 1 (node-3) was killed by SIGKILL".
+        hosts: The hosts at fault, if known.
+        is_failure: False if a node joined or left.
+        awaits_diagnosis: Whether ``Diagnosed`` may follow with a better text.
+        is_hang: If set, ``details`` has the stacks, and ``undetected_s`` how long the workers had hung.
+        has_node_left: Whether the lost node announced its departure.
+    """
+
+    text: str
+    step: int | None
+    hosts: list[str]
+    is_failure: bool = True
+    awaits_diagnosis: bool = False
+    is_hang: bool = False
+    details: str = ""
+    undetected_s: float = 0.0
+    has_node_left: bool = False
+
+
+class Diagnosed(NamedTuple):
+    """The root cause of the last failed attempt. ``text`` is empty if the exit status is all there is."""
+
+    text: str
+    hosts: Sequence[str] = ()
+
+
+class Raised(NamedTuple):
+    """ProcGuard raised an error on purpose. ``place`` is the script's line, and ``log`` has the traceback."""
+
+    kind: str
+    message: str
+    place: str = ""
+    log: str = ""
+
+
+GroupEvent = Started | Stepped | Interrupted | Diagnosed | Raised
+
+
+class Topic(Enum):
+    """Decides how the console presents a ``Log``."""
+
+    EVENT = auto()
+    DETAIL = auto()
+    """Another line of the console states this already."""
+    RESULT = auto()
+    """A part of the last line."""
+    AGENT_RESTART = auto()
+    ABANDONED = auto()
+    """A group has exited early and is not restarted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Log:
+    """A decision of the node's state machine."""
+
+    text: str
+    topic: Topic = Topic.EVENT
+    group: str = ""
+    exit_text: str = ""
+    step: int | None = None

@@ -1,0 +1,96 @@
+"""Feeds ``ReplicaLines`` with the events of a node's groups and the job's incidents."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections import deque
+from collections.abc import Collection
+
+from procguard.report.accounting import awaits_origin
+from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Log, Started, Topic
+from procguard.report.console.launch import LaunchConsole, log_lines
+from procguard.report.console.replicas import SECOND_SOURCE_WAIT_S, ReplicaLines
+from procguard.report.console.wording import predicate
+from procguard.report.recorder import Recorder
+from procguard.system.text import join_names, printable
+
+_log = logging.getLogger(__name__)
+
+DIVERGED = "Replicas diverged during training"
+
+
+class GroupConsole:
+    """``replicas`` are those on this node."""
+
+    def __init__(self, console: LaunchConsole, recorder: Recorder, replicas: Collection[str]) -> None:
+        self._console, self._recorder = console, recorder
+        self._events: deque[tuple[str, GroupEvent]] = deque()
+        self._lines = ReplicaLines(replicas, socket.gethostname(), console.errors)
+        self._began_at = time.time()
+        self._started_at: dict[str, float] = {}
+        self._is_stopping = False
+
+    def post(self, replica: str, event: GroupEvent) -> None:
+        """Queue an event of a replica's group. This is the only thread-safe method."""
+        self._events.append((replica, _as_departure(event)))
+
+    def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
+        """While the job or this node stops on request, departures are left to the last line."""
+        now, self._is_stopping = time.monotonic(), is_stopping
+        self._read_events(now)
+        recorded = self._recorder.incidents()
+        incidents = [
+            each
+            for each in recorded
+            if (each.back_s is None or each.at + each.back_s > self._began_at)
+            and (each.kind != "divergence" or each.at > self._began_at)
+            and not (is_stopping and each.kind == "departure")
+            and (is_ending or not awaits_origin(each) or time.time() > each.at + SECOND_SOURCE_WAIT_S)
+        ]
+        remarks = self._console.closing_remarks
+        if DIVERGED not in remarks and any(each.kind == "divergence" for each in recorded):
+            remarks.append(DIVERGED)
+        log_lines(self._lines.step(incidents, now, is_ending=is_ending))
+        self._console.failures = self._lines.failures
+
+    def add(self, log: Log) -> None:
+        """Log a decision of the node's state machine."""
+        now = time.monotonic()
+        self._read_events(now)
+        _log.log(logging.WARNING if log.topic is Topic.EVENT else logging.INFO, "%s", printable(log.text))
+        if log.topic is Topic.RESULT:
+            self._console.closing_remarks.append(log.text)
+        elif log.topic is Topic.ABANDONED:
+            log_lines(self._lines.on_abandoned(log.group, log.exit_text))
+        elif log.topic is Topic.AGENT_RESTART:
+            event = Interrupted(f"its agent {predicate(log.exit_text)}", log.step, [])
+            log_lines(self._lines.on_event(log.group, event, now))
+
+    def _read_events(self, now: float) -> None:
+        while self._events:
+            replica, event = self._events.popleft()
+            log_lines(self._lines.on_event(replica, event, now))
+            if isinstance(event, Diagnosed) and event.text:
+                self._recorder.explain(replica, event.text, culprits=event.hosts)
+            elif isinstance(event, Interrupted) and event.is_hang:
+                self._recorder.explain(replica, event.text, undetected_s=event.undetected_s)
+            elif isinstance(event, Interrupted) and event.is_failure and event.step is None:
+                self._recorder.failed_to_start(replica, event.text, now - self._started_at.get(replica, now))
+            # The ranks of a node that is leaving can fail because their peers were terminated.
+            elif (
+                isinstance(event, Interrupted)
+                and event.hosts
+                and not (self._is_stopping and event.is_failure)
+            ):
+                self._recorder.terminated(replica, event.hosts, event.text, is_failure=event.is_failure)
+            elif isinstance(event, Started):
+                self._started_at[replica] = now
+
+
+def _as_departure(event: GroupEvent) -> GroupEvent:
+    """A training replica that loses a node on request has left the job, like a replica with one node."""
+    if isinstance(event, Interrupted) and event.has_node_left and event.step is not None:
+        return event._replace(text=f"the launcher on {join_names(event.hosts)} stopped", is_failure=False)
+    return event

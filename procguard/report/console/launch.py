@@ -1,0 +1,130 @@
+"""Logs a launch from its first line to its last, and passes its events to the job's record."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections.abc import Callable, Iterable
+from typing import Literal
+
+from procguard.exit_codes import DONE
+from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
+from procguard.report.console.wording import Errors, Line, counted, last_line, leaving_line, sentences
+from procguard.report.console.workers import WorkerLines
+from procguard.report.recorder import Recorder, Summary
+from procguard.system.signals import signal_name
+
+_log = logging.getLogger(__name__)
+
+
+def log_lines(lines: Iterable[Line]) -> None:
+    for line in lines:
+        _log.log(logging.ERROR if line.is_error else logging.WARNING, "%s", line.text)
+
+
+class LaunchConsole:
+    """The console of one launch on one node, or of one of its groups. Use it from one thread.
+
+    Args:
+        is_command: False for a launch from Python, which has no first and last line.
+        relay: Sends each event of a replica's group to the node's ``GroupConsole`` instead of logging it.
+    """
+
+    def __init__(
+        self, *, is_command: bool = False, relay: Callable[[GroupEvent], None] | None = None
+    ) -> None:
+        self.errors = Errors()
+        self._lines = WorkerLines(self.errors)
+        self.recorder: Recorder | None = None
+        self.is_stopped = False
+        """Whether the job or this node was stopped on request."""
+        self.has_left = False
+        """Whether this node is exiting on its own, so that the job may continue."""
+        self.step = self.failures = 0
+        self.closing_remarks: list[str] = []
+        self._is_framed, self._relay = is_command, relay
+        self._opening_remarks: list[str] = []
+        self._opened_at: float | None = None
+        self._summary: Summary | None = None
+
+    def remark(self, text: str) -> None:
+        """Add a sentence to the first line, or log it if no first line will follow."""
+        if self._is_framed and self._opened_at is None:
+            self._opening_remarks.append(text)
+        else:
+            _log.warning("%s", text)
+
+    def open(self, text: str, command: str = "") -> None:
+        """Log the first line, once. It ends with ``command``, so that the user can copy it."""
+        if self._is_framed and self._opened_at is None:
+            self._opened_at = time.monotonic()
+            hint = f" Inspect the job with: {command}" if command else ""
+            _log.warning("%s%s", sentences(text, *self._opening_remarks), hint)
+
+    def add(self, event: GroupEvent | None) -> None:
+        """Record and log a group's event. Pass None periodically."""
+        if self._relay:
+            if isinstance(event, Raised):
+                self.errors.add(event)
+            if event is not None and not isinstance(event, Stepped):
+                self._relay(event)
+            return
+        if self.recorder is not None:
+            _record(self.recorder, event)
+        log_lines(self._lines.step(event, time.monotonic(), self.recorder.lost_s() if self.recorder else 0.0))
+
+    def flush(self, *, has_error_report: bool) -> None:
+        """Log the line that waits for a diagnosis, unless the final error report describes that failure."""
+        if has_error_report:
+            self._lines.discard_last_failure()
+        log_lines(self._lines.flush())
+
+    def stop(self, signal_number: int) -> None:
+        """Record that this node has received a stop signal."""
+        if not self.is_stopped:
+            self.is_stopped = True
+            self.closing_remarks.append(f"Received {signal_name(signal_number)} on {socket.gethostname()}")
+
+    def finish_report(self, exit_code: int) -> None:
+        """Write the report. Call this while the lighthouse is still running."""
+        recorder, self.recorder = self.recorder, None
+        if recorder is not None:
+            self._summary = recorder.finish(self._outcome(exit_code))
+
+    def close(self, exit_code: int) -> None:
+        """Log the last line, if there was a first one."""
+        if self._opened_at is None:
+            return
+        summary, outcome = self._summary, self._outcome(exit_code)
+        step, duration_s = self.step or (summary.step if summary else 0), time.monotonic() - self._opened_at
+        remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
+        if self.has_left and outcome != "finished":
+            log_lines([leaving_line(step, duration_s, *remarks, is_error=outcome == "failed")])
+            return
+        figures = (
+            (max(summary.failures, self.failures), summary.goodput, summary.report)
+            if summary
+            else (0, None, "")
+        )
+        if summary and (steps := summary.repeated_steps) is not None:
+            repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
+            remarks.insert(0, f"These figures cover only this launch{repeats}")
+        if summary and summary.steps_regained:
+            remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
+        log_lines([last_line(outcome.capitalize(), step, duration_s, *figures, *remarks)])
+
+    def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:
+        return "finished" if exit_code == DONE else "stopped" if self.is_stopped else "failed"
+
+
+def _record(recorder: Recorder, event: GroupEvent | None) -> None:
+    match event:
+        case Started():
+            recorder.started(event.attempt, event.hosts)
+        case Stepped():
+            recorder.stepped(event.step, event.idle_s)
+        case Interrupted() if event.is_failure:
+            recorder.failed(event.hosts, event.text, undetected_s=event.undetected_s)
+        case Diagnosed() if event.text:
+            recorder.explain("", event.text, culprits=event.hosts)

@@ -1,0 +1,85 @@
+"""The lines of a job in which all workers restart after a failure, as with torchrun. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
+from procguard.report.console.wording import Errors, Line, event_line
+from procguard.system.text import format_duration, join_names
+
+DIAGNOSIS_WAIT_S = 2.0
+"""How long a failure's line waits for the root cause and the restart, in order to state all three."""
+
+
+class WorkerLines:
+    def __init__(self, errors: Errors) -> None:
+        self._errors = errors
+        self._restarts: int | None = None
+        self._pending: Interrupted | None = None
+        self._print_at = inf
+        self._action = ""
+        self._unreported_hosts: set[str] = set()
+        self._owes_cause = False
+        self._setback: tuple[int, float] | None = None
+        """The earliest interrupted step that training has not passed again, and the loss before it."""
+        self._is_running = False
+
+    def step(self, event: GroupEvent | None, now: float, lost_s: float = 0.0) -> list[Line]:
+        """Return the lines to print, given the job's lost time so far. Pass None periodically."""
+        lines = list(self._apply(event, now, lost_s))
+        is_complete = self._action and not (self._pending and self._pending.awaits_diagnosis)
+        return lines + self.flush() if is_complete or now >= self._print_at else lines
+
+    def flush(self) -> list[Line]:
+        """Return the line that is being held back, if any."""
+        failure, action = self._pending, self._action
+        self._pending, self._action, self._print_at = None, "", inf
+        if failure is None:
+            return [event_line(None, action)] if action else []
+        self._owes_cause = failure.awaits_diagnosis
+        return [event_line(failure.step, self._errors.shorten(failure.text), action, details=failure.details)]
+
+    def discard_last_failure(self) -> None:
+        """Call this if the final error report describes the failure instead."""
+        if not self._action:
+            self._pending = None
+
+    def _apply(self, event: GroupEvent | None, now: float, lost_s: float) -> Iterator[Line]:
+        match event:
+            case Raised():
+                yield from self._errors.add(event)
+            case Interrupted():
+                yield from self.flush()
+                self._pending, self._is_running = event, False
+                self._unreported_hosts -= {*event.hosts}
+                self._print_at = now if event.is_hang else now + DIAGNOSIS_WAIT_S
+                if event.step is not None:
+                    self._setback = self._setback or (event.step, lost_s)
+            case Started():
+                if self._restarts is not None and event.restarts > self._restarts:
+                    self._action = f"Starting restart {event.restarts}"
+                    if event.max_restarts is not None:
+                        self._action += f" of {event.max_restarts}"
+                elif self._restarts is not None:
+                    self._action = "Restarting all workers (not counted toward --max-restarts)"
+                # The workers can fail on a lost node before the agent learns of the loss.
+                if gone := sorted(self._unreported_hosts - {*event.hosts}):
+                    self._action += f" without {join_names(gone)}"
+                self._restarts, self._is_running, self._unreported_hosts = (
+                    event.restarts,
+                    True,
+                    {*event.hosts},
+                )
+            case Diagnosed() if self._pending and self._pending.awaits_diagnosis:
+                text = event.text or self._pending.text
+                self._pending = self._pending._replace(text=text, awaits_diagnosis=False)
+            case Diagnosed() if event.text and self._owes_cause and self._is_running:
+                self._owes_cause = False
+                yield event_line(None, f"Cause of the restart: {self._errors.shorten(event.text)}")
+            case Stepped() if self._is_running and self._setback and event.step > self._setback[0]:
+                yield from self.flush()
+                cost_s, self._setback = max(0.0, lost_s - self._setback[1]), None
+                self._errors.forget()
+                yield event_line(event.step, f"training has caught up after {format_duration(cost_s)}")
