@@ -17,6 +17,7 @@ each Manager's *phase*, such as computing or healing.
 from __future__ import annotations
 
 import _thread
+import atexit
 import faulthandler
 import logging
 import os
@@ -130,7 +131,10 @@ class Reporter:
         self._pauses: set[object] = set()
         self._sent_at: dict[tuple[str, ...], float] = {}
         self._has_thread = False
+        self._pid = os.getpid()
+        self._unsent_step: int | None = None
         if self.channel.has_agent:
+            atexit.register(self._send_unsent_step)
             with suppress(OSError, ValueError):  # stderr is closed
                 faulthandler.register(STACK_SIGNAL, file=sys.__stderr__ or 2, all_threads=True, chain=False)
 
@@ -148,7 +152,11 @@ class Reporter:
         if self.is_done:
             self.is_done, self._sent_at = False, {}
         fields = {"step": int(step)} if step is not None else {"progress": 1} if arm_agent_timeout else {}
-        self.send(INTERVAL_S, **fields)
+        is_sent = self.send(INTERVAL_S, **fields)
+        if step is not None:
+            self._unsent_step = None if is_sent else int(step)
+            if not is_sent:
+                self.start_thread()
         if self._has_guard:
             _heartbeat().keep_alive(allow_first=arm_guard_timeout)
 
@@ -169,11 +177,11 @@ class Reporter:
         if self.channel.has_supervisor and self._state() is not self.last_sent_state:
             self.send(is_state=True)
 
-    def send(self, interval_s: float = 0.0, **fields: Any) -> None:
-        """Send ``fields`` and the current state. Each report type is sent at most once per ``interval_s``."""
+    def send(self, interval_s: float = 0.0, **fields: Any) -> bool:
+        """Send ``fields`` and the current state. Skips a repeat within ``interval_s``, and returns False."""
         now, kind, state = time.monotonic(), tuple(fields), None
         if now - self._sent_at.get(kind, -inf) < interval_s:
-            return
+            return False
         self._sent_at[kind] = now
         self.watch_compiler()
         while (
@@ -189,6 +197,14 @@ class Reporter:
             )
             if not self.channel.send(report):
                 self.last_sent_state, self._sent_at[kind] = None, -inf
+        return True
+
+    def _send_unsent_step(self) -> None:
+        """The rate limit must not hide the last step before a pause or an exit."""
+        step = self._unsent_step
+        if step is not None and self.channel.has_agent and self._pid == os.getpid():
+            self._unsent_step = None
+            self.send(step=step)
 
     def start_thread(self) -> None:
         if (self._has_guard or self.channel.has_supervisor) and not self._has_thread:
@@ -198,6 +214,7 @@ class Reporter:
     def tick(self) -> None:
         """Poll the state and report it. Reporting every change as it happens would be too expensive."""
         has_progressed, self.has_progressed = self.has_progressed, False
+        self._send_unsent_step()
         self.send_state_if_changed()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:
             self.send(REPEAT_S, is_state=True)

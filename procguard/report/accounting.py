@@ -38,6 +38,8 @@ TIMED_STEPS_MAX = 20
 """The usual step time is a moving average over about this many steps."""
 NOTE_ERROR_S = 0.5
 """How inexact the time of a launcher's note can be."""
+OUTAGE_S_MIN = 5.0
+"""A new lighthouse can pause training for a few seconds even if the storage works."""
 LOST_UNSEEN = "lost together with the lighthouse"
 NODE_LOST = "node lost"
 _KINDS: dict[EventKind, Kind] = {
@@ -63,10 +65,19 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
     if feed not in record.feeds:
         record.feeds, record.position, record.declared_s = [*record.feeds, feed][-FEEDS_MAX:], 0, 0.0
         record.began_at, record.rollback = record.began_at or at, None
-        _pause(record, at)
+        record.takeover = record.outage = None
+        _pause(record, at).is_takeover = len(record.feeds) > 1
     if feed != record.feeds[-1] or (number is not None and number <= record.position):
         return
     record.position, record.updated_at = number or record.position, max(record.updated_at, at)
+    _apply_event(record, event, at)
+    record.replicas = event.replicas or record.replicas
+    if record.outage is not None and record.takeover is not None:  # they arrive in either order
+        _blame_storage(record, record.takeover, *record.outage)
+        record.takeover = record.outage = None
+
+
+def _apply_event(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if event.kind is EventKind.COMMIT:
         _commit(record, event, at)
     elif event.kind is EventKind.JOIN:
@@ -80,6 +91,8 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         _stall(record, event, at)
     elif event.kind is EventKind.DIVERGENCE:
         record.divergences = [*record.divergences, _incident(record, event, at)][-DIVERGENCES_MAX:]
+    elif event.cause is EventCause.STORAGE:
+        record.outage = event.text, event.seconds
     elif event.kind is EventKind.NOTE:
         _note(record, event, at)
     elif event.kind is EventKind.FAILED_START:
@@ -88,7 +101,6 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         _origin(record, event, at - event.delay_s)
     elif (failure := _without_bystanders(record, event)) is not None:
         _end(record, failure, at)
-    record.replicas = event.replicas or record.replicas
 
 
 def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRecord:
@@ -173,6 +185,24 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
         began_at = pause.marked_at - max(0.0, total_s - pause.steps * record.step_s)
         record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
     _advance(record, total_s - sum(parts.values()), pause.marked_at)
+    if pause.is_takeover:
+        record.takeover = pause
+
+
+def _blame_storage(record: LaunchRecord, pause: Pause, problem: str, outage_s: float) -> None:
+    """Turn the part of a finished pause that the storage caused into a stall."""
+    parts, total_s = dict(pause.seconds), sum(pause.seconds.values())
+    if (stalled_s := min(outage_s, total_s)) < OUTAGE_S_MIN:  # training continued without a lighthouse
+        return
+    _deduct(parts, sorted(parts, key=parts.__getitem__, reverse=True), stalled_s)
+    for category, seconds in parts.items():
+        _charge(record, pause.keys, category, seconds - pause.seconds[category])
+    began_at = pause.marked_at - total_s
+    key = _add_incident(record, FeedEvent(EventKind.STALL, text=problem), began_at)
+    record.incidents[-1] = replace(record.incidents[-1], back_s=total_s, back_step=record.step)
+    _charge(record, {key}, "stalls", stalled_s)
+    if not pause.keys:
+        record.pauses = [*record.pauses, (began_at, pause.marked_at)][-SPANS_MAX:]
 
 
 def _deduct(parts: dict[str, float], order: list[str], seconds: float) -> None:
@@ -213,7 +243,7 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         return
     if known is not None:
         gone = tuple(host for host in known.hosts if host not in event.hosts)
-        if name or gone:  # a job without replicas also restarts to admit a node
+        if name or not {*known.hosts} < {*event.hosts}:  # a job without replicas restarts to admit a node
             _lose(record, name, gone or known.hosts, at)
         _remove(record, name, at)
     record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
@@ -240,7 +270,7 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
             _lose(record, name, member.hosts, at)
     if not pause.needs_quorum:
         before += _regain(record, before, event.step)
-    if pause.needs_quorum or pause.category == "stalls":
+    if pause.needs_quorum or pause.is_takeover or pause.category == "stalls":
         _mark(pause, pause.category, at)
     else:
         _mark(pause, "healing" if pause.has_joins else "repeated", at)

@@ -116,6 +116,8 @@ class Pause(Struct):
     has_joins: bool = False
     keys: set[str] = set()
     """The incidents that are charged for it."""
+    is_takeover: bool = False
+    """Whether the job has changed its lighthouse during it."""
 
 
 class Rollback(Struct, frozen=True):
@@ -131,6 +133,8 @@ class LaunchRecord(Struct):
     version: int = VERSION
     serial: UInt63 = 0
     """Increases with every write."""
+    launched_at: Time | None = None
+    """When the first writer's launcher started. ``began_at`` is the time of the first event."""
     began_at: Time = 0.0
     updated_at: Time = 0.0
     outcome: Outcome | None = None
@@ -168,6 +172,10 @@ class LaunchRecord(Struct):
     timed_steps: UInt63 = 0
     early_notes: Annotated[dict[str, Note], _BOUNDED] = {}
     """The diagnoses that arrived before their failure, by replica."""
+    takeover: Pause | None = None
+    """The finished pause that began the last feed."""
+    outage: tuple[Text, Time] | None = None
+    """The storage error that delayed the last feed's lighthouse, and for how long."""
 
     @property
     def all_incidents(self) -> list[Incident]:

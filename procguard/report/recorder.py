@@ -31,7 +31,7 @@ from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import printable
 from procguard.transport.base import MemberTransport
 from procguard.wire.codec import try_decode
-from procguard.wire.feed_messages import NOTES_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
+from procguard.wire.feed_messages import NOTES_MAX, EventCause, EventKind, FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.messages import clipped
 
 _log = logging.getLogger(__name__)
@@ -42,6 +42,8 @@ IN_USE_S = 30.0
 WRITE_S = 3.0
 """The interval between writes while nothing but commits happens."""
 FINISH_TIMEOUT_S = 5.0
+WRITER_WAIT_S = 3.0
+"""How long an exiting node waits for the writer's final record, in order to print the same summary."""
 UNSENT_NOTES_MAX = 100
 
 
@@ -55,6 +57,8 @@ class Summary(NamedTuple):
     repeated_steps: int | None = None
     """The recorded steps of the previous launch that this one had to repeat. None in a first launch."""
     steps_regained: int = 0
+    is_stored: bool = False
+    """Whether the figures are those of the stored record."""
 
 
 class Recorder:
@@ -74,6 +78,8 @@ class Recorder:
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
+        self._final: LaunchRecord | None = None
+        self._awaits_writer = False
         self._page = self._name = ""
         self._serial = 0
         self._previous_step: int | None = None
@@ -110,10 +116,14 @@ class Recorder:
         self._send(described(kind, replica, hosts, cause))
 
     def _send(self, note: FeedEvent) -> None:
+        if note.replica:
+            self._queue(note)
+            return
         with self._lock:
-            if not note.replica:
-                self._journal.add(note, self._now())
-                return
+            self._journal.add(note, self._now())
+
+    def _queue(self, note: FeedEvent) -> None:
+        with self._lock:
             self._notes = dict([*self._notes.items()][-UNSENT_NOTES_MAX:])
             self._notes[uuid4().hex] = time.monotonic(), note
         self._wake.set()
@@ -129,11 +139,20 @@ class Recorder:
             with self._lock:
                 self._journal.stepped(step, self._now(), idle_s)
 
-    def failed(self, hosts: Sequence[str], cause: str, line: str = "", undetected_s: float = 0.0) -> None:
-        """Record a failed attempt of a job without replicas."""
-        event = described(EventKind.FAILURE, "", hosts, cause, line)
+    def ended(self, event: FeedEvent) -> None:
+        """Record the failure or departure that has ended an attempt of a job without replicas."""
         with self._lock:
-            self._journal.add(event._replace(seconds=undetected_s), self._now())
+            self._journal.add(event, self._now())
+
+    def left(self) -> None:
+        """Record that this node was stopped, so that the next writer does not take it for lost."""
+        if "" in self._journal.record.members:  # with replicas, the lighthouse records the departure
+            self.ended(described(EventKind.DEPARTURE, "", [socket.gethostname()], "stopped on request"))
+
+    def storage_failed(self, problem: str, seconds: float) -> None:
+        """Tell all nodes why the lighthouse that this node is starting could not start earlier."""
+        note = described(EventKind.NOTE, "", (), problem)
+        self._queue(note._replace(seconds=seconds, cause=EventCause.STORAGE))
 
     def incidents(self) -> list[Incident]:
         """Return this launch's incidents, oldest first."""
@@ -145,10 +164,10 @@ class Recorder:
         with self._lock:
             return sum(self._journal.record.lost_s.values())
 
-    def finish(self, outcome: Outcome | None) -> Summary:
+    def finish(self, outcome: Outcome | None, *, awaits_writer: bool = False) -> Summary:
         """Fetch the last events and write the page. Later calls return the same result."""
         if self._summary is None:
-            self._outcome = outcome
+            self._outcome, self._awaits_writer = outcome, awaits_writer
             for stop, thread in (self._stop_following, self._follower), (self._stop_writing, self._writer):
                 stop.set()
                 self._wake.set()
@@ -156,14 +175,24 @@ class Recorder:
                     thread.join(FINISH_TIMEOUT_S)
             if self._writer.is_alive():
                 self._warn(f"no response within {FINISH_TIMEOUT_S:g} s")
+            final = self._final
             with self._lock:
-                record = closed(self._journal.record, outcome, self._now())
-            duration_s = record.updated_at - min(self._began_at, record.began_at or self._began_at)
+                record = closed(
+                    final or self._journal.record, outcome, final.updated_at if final else self._now()
+                )
+            duration_s = record.updated_at - (record.launched_at or self._began_at)
             ratio = goodput(record.productive_s, record.observed_s)
             previous, first = self._previous_step, record.first_step
             repeated = None if previous is None or first is None else max(0, previous - first)
             self._summary = Summary(
-                record.step, duration_s, record.failures, ratio, self._page, repeated, record.steps_regained
+                record.step,
+                duration_s,
+                record.failures,
+                ratio,
+                self._page,
+                repeated,
+                record.steps_regained,
+                final is not None,
             )
         return self._summary
 
@@ -245,7 +274,9 @@ class Recorder:
         page = store.page_name(storage) if is_last else ""
         if writes:
             with self._lock:
-                record = deepcopy(self._journal.record)
+                own = self._journal.record
+                own.launched_at = own.launched_at or min(self._began_at, own.began_at or self._began_at)
+                record = deepcopy(own)
             record.serial, record.updated_at, record.outcome = self._serial + 1, self._now(), self._outcome
             store.write_launch(storage, self._name, record)
             self._serial += 1
@@ -256,10 +287,23 @@ class Recorder:
             for name in {*names} - self._earlier.keys():
                 self._earlier[name] = store.read_launch(storage, name)
             if is_last:
+                self._final = record
                 report = build_report(directory, [*map(self._earlier.get, names), record])
                 storage.put(page, render_page(report).encode())
         if is_last:
             self._page = str(location / page)
+        if is_last and not writes and self._awaits_writer:
+            self._final = self._await_final_record(storage)
+
+    def _await_final_record(self, storage: Storage) -> LaunchRecord | None:
+        deadline = time.monotonic() + WRITER_WAIT_S
+        while time.monotonic() < deadline:
+            for name in store.launch_names(storage)[-1:]:
+                stored = store.read_launch(storage, name)
+                if stored and stored.outcome == self._outcome and stored.updated_at >= self._began_at:
+                    return stored
+            time.sleep(POLL_S / 4)
+        return None
 
     def _find_launch(self, storage: Storage) -> Outcome | None:
         """Choose the name under which to store this launch, if any, and return its stored outcome."""

@@ -111,10 +111,13 @@ class CancelKind(IntEnum):
     WORKERS_HUNG = 3
     NODE_LOST = 4
     NODE_LEFT = 5
+    """A launcher was stopped on request."""
+    WORKER_TERMINATED = 6
+    """A worker died of SIGTERM, which its launcher may be about to receive too."""
 
     @property
     def is_worker_failure(self) -> bool:
-        return self in (CancelKind.WORKER_FAILED, CancelKind.WORKER_KILLED, CancelKind.WORKERS_HUNG)
+        return self not in (CancelKind.OTHER, CancelKind.NODE_LOST, CancelKind.NODE_LEFT)
 
 
 @optional_fields()

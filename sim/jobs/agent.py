@@ -28,7 +28,17 @@ from procguard.errors import LighthouseUnreachable, ProcGuardError
 from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
 from procguard.process.exits import Exit, ExitKind
 from procguard.wire.listener_messages import IncarnationEnded, Joined, Joining
-from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Incarnation, Process, Provenance, Welcome
+from procguard.wire.messages import (
+    Cause,
+    CauseKind,
+    Claim,
+    Hello,
+    Incarnation,
+    LeaveReason,
+    Process,
+    Provenance,
+    Welcome,
+)
 from procguard.wire.progress_messages import Report
 from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 from sim.clock import Alarm
@@ -72,9 +82,9 @@ class _NodeMembership:
         assert Task.current is not None
         Task.current.wait_until(lambda: False, self._ready_at)
 
-    def leave(self, step: int) -> None:
+    def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         if not self.client._leaving:
-            self.client.leave(step, LEAVE_TIMEOUT_S)
+            self.client.leave(step, LEAVE_TIMEOUT_S, reason)
             self.listener.close()
 
     def _joined(self, welcome: Welcome) -> None:
@@ -244,7 +254,7 @@ class Agent:
                 case machine.ReportFailure():
                     self._calls.report_failure(effect.text, effect.kind)
                 case machine.Leave():
-                    self._calls.leave()
+                    self._calls.leave(has_failed=effect.has_failed)
                 case machine.AwaitOthers():
                     self._calls.await_others(inf)
                 case machine.Log():

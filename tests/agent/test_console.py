@@ -202,6 +202,53 @@ def test_sigterm_to_every_process_stops_all_nodes_without_further_lines(start):
         job.expect(143, "Running <*>", "Stopped at step <n> after <time>. No failures<*>", edit=without_waits)
 
 
+STEPS = """\
+import itertools, os, time
+from procguard.client import report_step
+
+for step in itertools.count(1):
+    report_step(step)
+    time.sleep(0.02)
+    if step == 50:
+        open(f"ready-{os.getpid()}", "w").close()
+    if os.path.exists("finish"):
+        break
+"""
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("first_node", [0, 1], ids=["writer", "other"])
+@pytest.mark.parametrize(("fault", "failures"), [("kill", "1 failure"), ("terminate", "No failures")])
+def test_a_node_and_the_spare_that_replaced_its_peer_end_with_the_same_line(
+    start, first_node, fault, failures
+):
+    options = "--nnodes=2", "--checkpoint-dir=out", "--local-addr=127.0.0.1"
+    script = f"import os; open('rank-' + os.environ['RANK'], 'w').write(str(os.getppid()))\n{STEPS}"
+    nodes = [start(script, *options) for _ in range(3)]
+    nodes[0].wait_until_ready(2)
+    pid = int((nodes[0].directory / f"rank-{first_node}").read_text())
+    (gone,) = [each for each in nodes if each.launcher.pid == pid]
+    until(lambda: list(gone.directory.glob("out/.procguard-report/*.1.json")), "the record is stored")
+    getattr(gone.launcher, fault)()
+    gone.wait_until_ready(4).finish()
+    (last,) = {each.launcher.finish().splitlines()[-1] for each in nodes if each is not gone}
+    assert re.search(rf"Finished at step \d+ in .*\. {failures}, .* goodput", last)
+
+
+def test_sigterm_that_reaches_the_workers_before_their_launcher_is_no_failure(start):
+    script = "import os, signal\n" + STEPS.replace("open(f", "os.kill(os.getpid(), signal.SIGTERM); open(f")
+    once = "import os, time\nif os.path.exists('ran'):\n    open('ready-1', 'w'); time.sleep(1000)\nopen('ran', 'w')\n"
+    job = start(once + script, "--max-restarts=1", "--checkpoint-dir=out").wait_until_ready(1)
+    job.launcher.terminate()
+    assert "No failures" in job.launcher.communicate(DEADLINE_S)[1].splitlines()[-1]
+
+
+@pytest.mark.core
+def test_the_last_line_has_the_last_step_although_reports_are_rate_limited(start):
+    script = "from procguard.client import report_step\nfor step in range(1001): report_step(step)"
+    start(script).expect(0, "Running <*>", "Finished at step 1000 <*>")
+
+
 def test_a_long_error_of_all_nodes_appears_once_on_each(start):
     fault = "            raise UsageError('The state differs. ' + 'Register it. ' * 40)\n"
     script = "from procguard.errors import UsageError\n" + REPLICA.replace("            break\n", fault)

@@ -15,7 +15,8 @@ from procguard.report.journal import Journal, described
 from procguard.report.totals import build_report, losses
 from procguard.wire.codec import decode, encode
 from procguard.wire.divergence import OUTVOTED_MARKER, StateChecksum, append_checksum
-from procguard.wire.feed_messages import EventKind, FeedRequest
+from procguard.wire.feed_messages import EventCause, EventKind, FeedRequest
+from procguard.wire.legacy import with_cause
 from procguard.wire.messages import Cause, CauseKind, LeaveReason, Obituary, Phase, StopScope
 from tests.lighthouse.health.training_job import ERROR, TrainingJob
 from tests.lighthouse.scenario import KILLED
@@ -269,6 +270,44 @@ def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
     assert job.report(late) == report
     assert report.host_failures == [("node-a", 1)]
     assert lost(report) == {"detection": round(report.observed_s - 13, 1)}
+
+
+@pytest.mark.parametrize("survivors", ["abc", "bc"])
+@pytest.mark.parametrize("note_after_steps", [0, 2, None])
+def test_a_pause_for_a_storage_outage_is_a_stall_that_names_the_storage(survivors, note_after_steps):
+    job = ReportedJob()
+    job.report()
+    job.silence("a", "b", "c")
+    job.advance(61)
+    job.restart()
+    job.reconnect(*survivors)
+    job.regroup(survivors)
+    note = described(EventKind.NOTE, "", [], "the disk is full")._replace(
+        seconds=50.0, cause=EventCause.STORAGE
+    )
+    for steps in range(3):
+        job.ask(notes=(("id", note),) * (steps == note_after_steps))
+        job.commit()
+    report = job.report()
+    stalls = [(each.cause, each.lost_s) for each in report.incidents if each.kind == "stall"]
+    assert stalls == ([] if note_after_steps is None else [("the disk is full", 50)])
+    assert (lost(report).get("stalls", 0), lost(report).get("repeated")) == (50 * len(stalls), None)
+    assert report.lost_s == pytest.approx(report.observed_s - 13)
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"),
+    [
+        (Cause(CauseKind.PROCESS_EXIT, 1), EventCause.EXIT_CODE),
+        (Cause(CauseKind.PROCESS_EXIT, 143), EventCause.EXIT_CODE),
+        (KILLED, EventCause.OTHER),
+    ],
+)
+def test_the_lighthouse_states_the_cause_that_is_inferred_for_the_last_release(cause, expected):
+    job = ReportedJob()
+    job.kill("c", cause=cause)
+    (failure,) = [event for _, event in job.ask().events if event.kind is EventKind.FAILURE]
+    assert failure.cause is with_cause(failure._replace(cause=None)).cause is expected
 
 
 def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():

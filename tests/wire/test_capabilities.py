@@ -30,7 +30,7 @@ LEVEL_0_MAXIMUM = {
 }
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
 ONLY_IN_LATER_FIELDS = {
-    "CancelKind": 5,
+    "CancelKind": 6,
     "CheckDecision": 2,
     "EventCause": 5,
     "EventKind": 12,

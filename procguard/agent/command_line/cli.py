@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 status = _launch(build_plan(line, os.environ), console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
-        console.is_stopped = True
+        console.stop(error.sigval)
     except SystemExit as error:
         if error.code != ctrl_c.EXIT_STATUS:
             raise

@@ -97,9 +97,14 @@ class AccessLease:
 
 @dataclass(frozen=True, slots=True)
 class StartLighthouse:
-    """Replace this node's lighthouse. If ``after_epoch`` is not 0, it succeeds one with that epoch."""
+    """Replace this node's lighthouse. If ``after_epoch`` is not 0, it succeeds one with that epoch.
+
+    If storage errors delayed it, ``problem`` is the last one, and ``delay_s`` the time since the first.
+    """
 
     after_epoch: int
+    problem: str = ""
+    delay_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +151,8 @@ class Hosting:
         """When the pending ``AccessLease`` began."""
         self._ask_at = self._access_at = self._contend_at = self._start_at = now
         self._failing_since = inf
+        self._problem, self._problem_since, self._problem_at = "", inf, -inf
+        """The last storage error, and when the errors of its outage began and ended."""
         self._seen_at = self._contact_at = self._waiting_since = now
         self._holder_answered_at = -inf
         self._conflict, self._conflict_since = "", inf
@@ -213,6 +220,7 @@ class Hosting:
     def storage_failed(self, text: str, now: float) -> None:
         if self._writing is not None or self._record is None:
             self._failing_since = min(self._failing_since, now)
+        self._note_outage(text, now)
         self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
         if self.address is None:
             self.error = UsageError(f"--checkpoint-dir: cannot use {self._directory!r}: {text}")
@@ -222,9 +230,17 @@ class Hosting:
                 "the node that hosts the lighthouse"
             )
 
+    def _note_outage(self, problem: str, now: float) -> None:
+        began_at = now if self._accessed_at is None else self._accessed_at
+        if began_at - self._problem_at > LAPSED_S:
+            self._problem_since = began_at
+        self._problem, self._problem_at = f"cannot use the lease in {self._directory}: {problem}", now
+
     def stored(self, record: LeaseRecord | None, now: float) -> None:
         """Handle the newest record, as read at the end of an ``AccessLease``."""
         began_at, written, before = self._accessed_at, self._writing, self._record
+        if began_at is not None and now - began_at > VALID_S:
+            self._note_outage("the storage did not respond", now)
         self._accessed_at, self._writing, self._has_read = None, None, True
         if record is None:  # the directory is new, or was deleted
             return
@@ -378,7 +394,9 @@ class Hosting:
             known = max(record.epoch if record else 0, self._epoch)
             self._needs_start, self._started_after_epoch = False, known and known + EPOCH_MARGIN
             self._epoch = self._started_after_epoch
-            yield StartLighthouse(self._started_after_epoch)
+            was_delayed = now - self._problem_at < 2 * LAPSED_S
+            outage = (self._problem, now - self._problem_since) if was_delayed else ("", 0.0)
+            yield StartLighthouse(self._started_after_epoch, *outage)
 
     def _ask(self, now: float) -> Iterator[Effect]:
         settings, record = self._settings, self._record

@@ -244,6 +244,8 @@ class HostingThread:
         elif isinstance(effect, hosting.AccessLease):
             self._storage.call(partial(self._access, effect))
         else:
+            if effect.problem and self.node_count:  # other jobs keep training without a lighthouse
+                self.recorder.storage_failed(effect.problem, effect.delay_s)
             self._starter.call(partial(self._start, effect.after_epoch))
 
     def _send(self, address: Address, message: Message, now: float) -> None:

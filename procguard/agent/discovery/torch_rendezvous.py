@@ -115,7 +115,7 @@ class TorchRendezvous:
             while self._store.add("exited", 0) < len(self._round.nodes) and time.monotonic() < deadline:
                 time.sleep(POLL_S)
 
-    def leave(self) -> None:
+    def leave(self, *, has_failed: bool = False) -> None:
         """Stop taking part in the current round."""
         self._done.set()
         if self._watcher:

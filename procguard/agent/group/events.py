@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from signal import SIGABRT
+from signal import SIGABRT, SIGTERM
 
 from procguard.agent.group.machine import RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
@@ -70,14 +70,15 @@ class EventReporter:
     def canceled(self, event: RoundCanceled) -> None:
         """Report that another node has ended the attempt."""
         host, kind = self._hosts().get(event.node), event.kind
+        why = event.why.replace(event.node, host) if host else event.why
         self._interrupt(
             Interrupted(
-                event.why.replace(event.node, host) if host else event.why,
+                f"the launcher on {host} stopped" if host and kind is CancelKind.NODE_LEFT else why,
                 None,
                 [host] if host else [],
-                is_failure=kind is not CancelKind.OTHER,
+                is_failure=kind not in (CancelKind.OTHER, CancelKind.NODE_LEFT),
                 awaits_diagnosis=kind.is_worker_failure,
-                has_node_left=kind is CancelKind.NODE_LEFT,
+                was_terminated=kind is CancelKind.WORKER_TERMINATED,
             )
         )
 
@@ -88,7 +89,10 @@ class EventReporter:
         first = root_cause(failures)
         what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
-        self._interrupt(Interrupted(text, None, [first.hostname], awaits_diagnosis=True))
+        was_terminated = first.exitcode == -SIGTERM and not first.ended_by_agent
+        self._interrupt(
+            Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
+        )
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
         if self._console.errors.has_printed(first.message):  # which replaces the list of all failures
             log_lines(_crash_lines(failures))

@@ -317,6 +317,7 @@ class GroupLoop:
                 self._step(event)
             case machine.Signaled():
                 self._console.stop(event.number)
+                self._console.excuse_termination()
                 self._step(event)
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
@@ -384,7 +385,7 @@ class GroupLoop:
                 self._monitor.reporter.canceled(effect.event)
             case machine.Leave():
                 self._runner.snapshots.before_leaving()
-                self._calls.leave()
+                self._calls.leave(has_failed=effect.has_failed)
             case machine.AwaitOthers():
                 self._monitor.record_exits()
                 self._calls.await_others(self._plan.exit_barrier_timeout)

@@ -24,6 +24,8 @@ from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
 from procguard.process.exits import Exit, ExitKind
 from procguard.wire.rendezvous_messages import CancelKind
 
+_KINDS_BY_SIGNAL = {"SIGKILL": CancelKind.WORKER_KILLED, "SIGTERM": CancelKind.WORKER_TERMINATED}
+
 
 class Phase(Enum):
     JOINING = auto()
@@ -238,6 +240,8 @@ class ShowCancellation:
 class Leave:
     """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
 
+    has_failed: bool = False
+
 
 @dataclass(frozen=True, slots=True)
 class AwaitOthers:
@@ -404,13 +408,13 @@ class GroupMachine:
             text = f"local rank {event.local_rank} reported that it cannot run on this node"
             self._outcome = Outcome(OutcomeKind.UNFIT, text)
             yield Log(f"This node is leaving the job: {text}")
-            yield Leave()
+            yield Leave(has_failed=True)
             yield StopWorkers(text, is_final=True, kind=CancelKind.WORKER_FAILED)
             return
         if event.exit.kind is not ExitKind.CLEAN:
             may_restart = event.exit.code not in (USAGE, DO_NOT_RETRY)
             text = f"local rank {event.local_rank}: {event.exit.text}"
-            kind = CancelKind.WORKER_KILLED if event.exit.signal == "SIGKILL" else CancelKind.WORKER_FAILED
+            kind = _KINDS_BY_SIGNAL.get(event.exit.signal or "", CancelKind.WORKER_FAILED)
             self.state = WorkerState.FAILED
             yield from self._failed(text, kind, may_restart=may_restart)
             return

@@ -23,6 +23,7 @@ _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 _JOB_WIDE_ENDINGS = (OutcomeKind.SUCCEEDED, OutcomeKind.FAILED)
+_NODE_FAILURES = (OutcomeKind.UNFIT, OutcomeKind.NOT_STARTED, OutcomeKind.NO_RESOURCES)
 
 
 class RendezvousCalls:
@@ -73,8 +74,8 @@ class RendezvousCalls:
         """Report that the local workers have succeeded, and enter the exit barrier."""
         self._thread.call(lambda: self._await_others(timeout_s))
 
-    def leave(self) -> None:
-        self._thread.call(self._rendezvous.leave)
+    def leave(self, *, has_failed: bool) -> None:
+        self._thread.call(lambda: self._rendezvous.leave(has_failed=has_failed))
 
     def end(self, outcome: Outcome) -> None:
         """Interrupt any pending call and shut down, in bounded time.
@@ -88,7 +89,7 @@ class RendezvousCalls:
         if outcome.ending in _JOB_WIDE_ENDINGS and not self._exit_barrier_timed_out:
             self._rendezvous.close(outcome.text or "all workers succeeded")
         else:  # a local problem, such as being rejected, must not end the job for the other nodes
-            self._rendezvous.leave()
+            self._rendezvous.leave(has_failed=outcome.ending in _NODE_FAILURES)
         self._thread.close(CLOSE_TIMEOUT_S)
 
     def _join(self) -> None:

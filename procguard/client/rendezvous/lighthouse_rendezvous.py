@@ -29,7 +29,7 @@ from procguard.system.network.servers import ReservedPort
 from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
-from procguard.wire.messages import Cause, CauseKind, Incarnation, clipped
+from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, clipped
 from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
     CancelCause,
@@ -295,13 +295,13 @@ class LighthouseRendezvous:
                 self._await_answer(CLOSE_TIMEOUT_S)
         self.leave()
 
-    def leave(self) -> None:
+    def leave(self, *, has_failed: bool = False) -> None:
         with self._changed:
             if self._has_left:
                 return
             self._has_left = True
             self._changed.notify_all()
-        self._membership.leave(step=0)
+        self._membership.leave(0, LeaveReason.FAILED if has_failed else LeaveReason.UNSTATED)
         self._session_thread.close()
         if self._port is not None:
             self._port.close()

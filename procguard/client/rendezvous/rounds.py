@@ -113,6 +113,6 @@ class Rendezvous(Protocol):
         """End the run for all nodes. Takes bounded time and never raises."""
         ...
 
-    def leave(self) -> None:
+    def leave(self, *, has_failed: bool = False) -> None:
         """Leave the run, which continues without this node. Takes bounded time and never raises."""
         ...

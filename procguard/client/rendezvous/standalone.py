@@ -75,7 +75,7 @@ class StandaloneRendezvous:
         with self._lock:
             self._release_port()
 
-    def leave(self) -> None:
+    def leave(self, *, has_failed: bool = False) -> None:
         self.close("")
 
     def _release_port(self) -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.store import Store
-from procguard.wire.messages import Cause, CauseKind, Incarnation, Rejected, Rejection
+from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection
 from procguard.wire.rendezvous_messages import (
     CancelCause,
     CancelKind,
@@ -213,10 +213,7 @@ class Run:
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
             if node.name not in survivors and node.name not in self.finished:
-                cause = ended.get(node.name, "it did not reconnect after the lighthouse restarted")
-                has_left = isinstance(cause, Cause) and cause.kind is CauseKind.LEFT
-                kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
-                self.cancel_round(f"{node.name} was lost: {cause}", kind, node.name)
+                self._cancel_without(node.name, ended.get(node.name))
                 self.failure = ""
         if (
             self.exceeds_restart_limit
@@ -234,6 +231,12 @@ class Run:
         ]
         if self.limits and not self.finished and should_grow(len(joining), len(survivors), self.limits):
             self.cancel_round(f"{joining[0]} is waiting to join")
+
+    def _cancel_without(self, name: str, cause: Cause | None) -> None:
+        why = cause or "it did not reconnect after the lighthouse restarted"
+        has_left = cause and cause.kind is CauseKind.LEFT and cause.leave_reason is not LeaveReason.FAILED
+        kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
+        self.cancel_round(f"{name} was lost: {why}", kind, name)
 
     def _check_restart_is_possible(self, live_count: int) -> None:
         finished = sum(not node.can_restart for node in self.nodes.values())

@@ -33,7 +33,7 @@ class Interrupted(NamedTuple):
         is_failure: False if a node joined or left.
         awaits_diagnosis: Whether ``Diagnosed`` may follow with a better text.
         is_hang: If set, ``details`` has the stacks, and ``undetected_s`` how long the workers had hung.
-        has_node_left: Whether the lost node announced its departure.
+        was_terminated: Whether a worker died of SIGTERM. That is no failure if the launcher gets it too.
     """
 
     text: str
@@ -44,7 +44,7 @@ class Interrupted(NamedTuple):
     is_hang: bool = False
     details: str = ""
     undetected_s: float = 0.0
-    has_node_left: bool = False
+    was_terminated: bool = False
 
 
 class Diagnosed(NamedTuple):

@@ -14,7 +14,7 @@ from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.replicas import SECOND_SOURCE_WAIT_S, ReplicaLines
 from procguard.report.console.wording import predicate
 from procguard.report.recorder import Recorder
-from procguard.system.text import join_names, printable
+from procguard.system.text import printable
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class GroupConsole:
 
     def post(self, replica: str, event: GroupEvent) -> None:
         """Queue an event of a replica's group. This is the only thread-safe method."""
-        self._events.append((replica, _as_departure(event)))
+        self._events.append((replica, event))
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
         """While the job or this node stops on request, departures are left to the last line."""
@@ -87,10 +87,3 @@ class GroupConsole:
                 self._recorder.terminated(replica, event.hosts, event.text, is_failure=event.is_failure)
             elif isinstance(event, Started):
                 self._started_at[replica] = now
-
-
-def _as_departure(event: GroupEvent) -> GroupEvent:
-    """A training replica that loses a node on request has left the job, like a replica with one node."""
-    if isinstance(event, Interrupted) and event.has_node_left and event.step is not None:
-        return event._replace(text=f"the launcher on {join_names(event.hosts)} stopped", is_failure=False)
-    return event

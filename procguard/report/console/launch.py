@@ -12,8 +12,10 @@ from procguard.exit_codes import DONE
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
 from procguard.report.console.wording import Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
+from procguard.report.journal import described
 from procguard.report.recorder import Recorder, Summary
 from procguard.system.signals import signal_name
+from procguard.wire.feed_messages import EventCause, EventKind
 
 _log = logging.getLogger(__name__)
 
@@ -86,11 +88,19 @@ class LaunchConsole:
             self.is_stopped = True
             self.closing_remarks.append(f"Received {signal_name(signal_number)} on {socket.gethostname()}")
 
+    def excuse_termination(self) -> None:
+        """Call this on a stop signal, which a scheduler may have sent to the workers a moment earlier."""
+        self._lines.discard_termination()
+        if self.recorder is not None:
+            self.recorder.terminated("", [socket.gethostname()], "stopped on request", is_failure=False)
+
     def finish_report(self, exit_code: int) -> None:
         """Write the report. Call this while the lighthouse is still running."""
         recorder, self.recorder = self.recorder, None
         if recorder is not None:
-            self._summary = recorder.finish(self._outcome(exit_code))
+            if self.has_left and self.is_stopped:
+                recorder.left()
+            self._summary = recorder.finish(self._outcome(exit_code), awaits_writer=not self.has_left)
 
     def close(self, exit_code: int) -> None:
         """Log the last line, if there was a first one."""
@@ -102,17 +112,19 @@ class LaunchConsole:
         if self.has_left and outcome != "finished":
             log_lines([leaving_line(step, duration_s, *remarks, is_error=outcome == "failed")])
             return
-        figures = (
-            (max(summary.failures, self.failures), summary.goodput, summary.report)
-            if summary
-            else (0, None, "")
+        failures, goodput, report = (
+            (summary.failures, summary.goodput, summary.report) if summary else (0, None, "")
         )
+        if summary and summary.is_stored:  # the same on all nodes
+            duration_s = summary.duration_s
+        else:
+            failures = max(failures, self.failures)
         if summary and (steps := summary.repeated_steps) is not None:
             repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
             remarks.insert(0, f"These figures cover only this launch{repeats}")
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
-        log_lines([last_line(outcome.capitalize(), step, duration_s, *figures, *remarks)])
+        log_lines([last_line(outcome.capitalize(), step, duration_s, failures, goodput, report, *remarks)])
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:
         return "finished" if exit_code == DONE else "stopped" if self.is_stopped else "failed"
@@ -124,7 +136,10 @@ def _record(recorder: Recorder, event: GroupEvent | None) -> None:
             recorder.started(event.attempt, event.hosts)
         case Stepped():
             recorder.stepped(event.step, event.idle_s)
-        case Interrupted() if event.is_failure:
-            recorder.failed(event.hosts, event.text, undetected_s=event.undetected_s)
+        case Interrupted() if event.is_failure or event.hosts:
+            kind = EventKind.FAILURE if event.is_failure else EventKind.DEPARTURE
+            cause = EventCause.RANK_TERMINATED if event.was_terminated else EventCause.OTHER
+            ending = described(kind, "", event.hosts, event.text)
+            recorder.ended(ending._replace(seconds=event.undetected_s, cause=cause))
         case Diagnosed() if event.text:
             recorder.explain("", event.text, culprits=event.hosts)

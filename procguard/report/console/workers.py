@@ -46,6 +46,10 @@ class WorkerLines:
         if not self._action:
             self._pending = None
 
+    def discard_termination(self) -> None:
+        if self._pending and self._pending.was_terminated:
+            self._pending, self._action = None, ""
+
     def _apply(self, event: GroupEvent | None, now: float, lost_s: float) -> Iterator[Line]:
         match event:
             case Raised():

@@ -265,6 +265,15 @@ def test_a_newcomer_lets_the_jobs_own_launchers_contend_first():
     assert launcher.run(1.0).has_contended and launcher.record.job == RECORD.job
 
 
+@pytest.mark.parametrize(("storage", "problem"), [("fails", "Input/output"), ("hangs", "did not respond")])
+def test_a_takeover_that_the_storage_has_delayed_says_why(storage, problem):
+    launcher = follower()
+    launcher.answers, launcher.storage = {}, storage
+    launcher.run(40.0).storage = "works"
+    (start,) = launcher.run(15.0).all(StartLighthouse)
+    assert problem in start.problem and 30 < start.delay_s < 55
+
+
 # --- ranks and conflicts
 
 

@@ -746,11 +746,10 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
     transport = (
         "transport",
         "transport.address_file",
-        "transport.base",
         "transport.zmq",
         *(f"transport.zmq.{part}" for part in parts),
     )
-    helpers = ("after_fork", "progress", "signals")
+    helpers = ("progress", "signals")
     system = ("system", *(f"system.{part}" for part in helpers))
     wire = [
         f"wire.{part}"
