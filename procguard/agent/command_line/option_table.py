@@ -9,6 +9,7 @@ from procguard.agent.command_line.values import ValueParser
 from procguard.agent.files.logs import Std
 from procguard.agent.warm.packages import package_patterns
 
+COMMON = "options that most jobs need"
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
 FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
 
@@ -41,25 +42,16 @@ class Option:
 OPTIONS = (
     Option(
         "nproc-per-node",
-        WORKERS,
+        COMMON,
         "Number of workers on this node, or gpu, xpu, cpu, or auto for one per device.  [default: 1]",
         values.workers_count,
         "1",
         "N",
     ),
-    Option(
-        "replicas",
-        WORKERS,
-        "Run N fault-tolerant replica groups of --nproc-per-node workers per node, and restart only a group "
-        "that fails. Starts a lighthouse on --master-port (29510) unless --rdzv-endpoint or "
-        "PROCGUARD_LIGHTHOUSE names one.",
-        values.integer(1),
-        None,
-        "N",
-    ),
+    Option("nnodes", COMMON, "Number of nodes, or a range MIN:MAX.  [default: 1]", values.nodes, "1", "N"),
     Option(
         "checkpoint-dir",
-        WORKERS,
+        COMMON,
         "Default checkpoint_dir of the script: a path or a bucket's URL. Nodes that share it need neither "
         "--master-addr nor --node-rank, and those beyond --nnodes wait as spares.",
         values.directory,
@@ -68,8 +60,28 @@ OPTIONS = (
     ),
     Option(
         "auto-prepare",
-        WORKERS,
+        COMMON,
         "Make the script's Transformers and Lightning trainers fault tolerant, without changes to its code.",
+    ),
+    Option(
+        "replicas",
+        COMMON,
+        "Run N fault-tolerant replica groups of --nproc-per-node workers per node, and restart only a group "
+        "that fails. Starts a lighthouse on --master-port (29510) unless --rdzv-endpoint or "
+        "PROCGUARD_LIGHTHOUSE names one.",
+        values.integer(1),
+        None,
+        "N",
+    ),
+    Option(
+        "max-restarts",
+        COMMON,
+        "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
+        "[default: 0; with --replicas, or with --checkpoint-dir once the job has a snapshot, 3 in a row that "
+        "commit no step]",
+        values.integer(0),
+        "0",
+        "N",
     ),
     Option(
         "seed-micro-batches",
@@ -100,7 +112,6 @@ OPTIONS = (
     Option("module", SCRIPT, "Run SCRIPT as a module, like python -m.", short="-m"),
     Option("no-python", SCRIPT, "Execute SCRIPT directly, without Python."),
     Option("run-path", SCRIPT, "Run SCRIPT with runpy.run_path and record its exceptions without @record."),
-    Option("nnodes", NODES, "Number of nodes, or a range MIN:MAX.  [default: 1]", values.nodes, "1", "N"),
     Option("node-rank", NODES, "Rank of this node.  [default: 0]", values.integer(0), "0", "R"),
     Option("master-addr", NODES, "Address of node 0.  [default: 127.0.0.1]", values.text, None, "HOST"),
     Option(
@@ -148,16 +159,6 @@ OPTIONS = (
     ),
     Option(
         "local-addr", NODES, "Address at which other nodes can reach this node.", values.text, None, "HOST"
-    ),
-    Option(
-        "max-restarts",
-        FAILURES,
-        "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
-        "[default: 0; with --replicas, or with --checkpoint-dir once the job has a snapshot, 3 in a row that "
-        "commit no step]",
-        values.integer(0),
-        "0",
-        "N",
     ),
     Option(
         "stalled-restarts",

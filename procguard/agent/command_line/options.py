@@ -30,8 +30,13 @@ ABBREVIATIONS = {
 They are kept for compatibility: torchrun or an earlier ProcGuard release accepts each of them.
 """
 DESCRIPTION = """\
-Launch distributed workers, restart them together after a failure, and report the first failure.
-Accepts torchrun's options and does not require PyTorch."""
+Launch distributed workers, restart them after a failure, and report its cause.
+Accepts torchrun's options and does not require PyTorch. Add these options for your kind of script:
+
+  Transformers, TRL or Lightning, unchanged   --checkpoint-dir DIR --auto-prepare
+  Your own loop with Checkpointer             --checkpoint-dir DIR
+  Your own loop with prepare(), on replicas   --checkpoint-dir DIR --replicas 2
+  Saves its own checkpoints, unchanged        --max-restarts 3"""
 EPILOG = """\
 examples:
   procguard-run --nproc-per-node 4 train.py --epochs 10
