@@ -16,7 +16,8 @@ from tests.harness.process import REPOSITORY
 
 def test_every_trainer_and_worker_environment_variable_is_documented():
     declared = {each.metadata["variable"].name for each in fields(TrainerSettings) + fields(WorkerSettings)}
-    documented = re.findall(r"`(\w+)`", text_of("docs/reference/environment-variables.md"))
+    pages = text_of("docs/reference/environment-variables.md") + text_of("docs/reference/guard.md")
+    documented = re.findall(r"`(\w+)`", pages)
     assert declared - set(documented) == set()
 
 
@@ -60,6 +61,12 @@ def test_english_and_chinese_readmes_have_the_same_sections_and_links():
         re.findall(r"(?m)^#+ |\]\(docs/[^)]+", text_of(page)) for page in ("README.md", "README.zh-CN.md")
     )
     assert english == chinese
+
+
+@pytest.mark.parametrize("page", ["README.zh-CN.md", "docs/index.md"])
+def test_the_table_of_modes_has_the_tutorials_and_the_commands_of_the_readme(page):
+    row = r"(?m)^\| \[.*getting-started/([\w-]+)\.md\).*`(procguard-run [^`]+)`"
+    assert re.findall(row, text_of(page)) == re.findall(row, text_of("README.md")) != []
 
 
 @pytest.mark.parametrize("language", ["python", "text"])
