@@ -237,7 +237,8 @@ def test_a_node_and_the_spare_that_replaced_its_peer_end_with_the_same_line(
 
 def test_sigterm_that_reaches_the_workers_before_their_launcher_is_no_failure(start):
     script = "import os, signal\n" + STEPS.replace("open(f", "os.kill(os.getpid(), signal.SIGTERM); open(f")
-    once = "import os, time\nif os.path.exists('ran'):\n    open('ready-1', 'w'); time.sleep(1000)\nopen('ran', 'w')\n"
+    once = "import os, time\nif os.environ['TORCHELASTIC_RESTART_COUNT'] == '1':\n"
+    once += "    open('ready-1', 'w'); time.sleep(1000)\n"
     job = start(once + script, "--max-restarts=1", "--checkpoint-dir=out").wait_until_ready(1)
     job.launcher.terminate()
     assert "No failures" in job.launcher.communicate(DEADLINE_S)[1].splitlines()[-1]
