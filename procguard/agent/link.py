@@ -62,7 +62,7 @@ class GroupLink:
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
-        self._on_signal: Callable[[int], None] | None = None
+        self._on_signal: Callable[[int, bool], None] | None = None
         self._early_signal: int | None = None
 
     @property
@@ -84,7 +84,7 @@ class GroupLink:
                 path = self.departure_file.with_suffix(INTERRUPTION_SUFFIX)
                 path.write_text("" if reason is None else reason.name, encoding="utf-8")
 
-    def receive_signals(self, on_signal: Callable[[int], None]) -> None:
+    def receive_signals(self, on_signal: Callable[[int, bool], None]) -> None:
         """Called by the agent before it starts workers. Raises ``SignalException`` after an early stop."""
         with self._lock:
             if self._early_signal is not None:
@@ -97,5 +97,5 @@ class GroupLink:
             if (on_signal := self._on_signal) is None:
                 self._early_signal = number if is_stop else self._early_signal
                 return False
-        on_signal(number)
+        on_signal(number, is_stop)
         return True

@@ -1,4 +1,4 @@
-"""Signal handling for the guard (ProcGuard's process supervisor)."""
+"""Signal handling for the programs that supervise processes."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from procguard.agent.node.launcher import LINGER_S
 from procguard.agent.node.loop import Reporter
 from procguard.agent.plan import GroupPlacement, JobPlan
 from procguard.client.departure import read_departure
-from procguard.exit_codes import LOST_PEERS
+from procguard.exit_codes import LOST_PEERS, SIGNAL_BASE
 from procguard.report.console.events import Log
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
 from sim.jobs.plan import Start
@@ -130,7 +130,7 @@ class Launcher(Node):
             name, code = event
             self.cluster.invariants.agent_exits(self.agents[name], code)
             node_machine.observe(name, self._status(name))
-            node_machine.agent_exited(name, code, f"exit code {code}")
+            node_machine.agent_exited(name, code if code >= 0 else SIGNAL_BASE - code, f"exit code {code}")
 
     def _perform(self, effect: machine.StartAgent | machine.StopAgent | Log) -> None:
         if isinstance(effect, Log):

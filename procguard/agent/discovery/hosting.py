@@ -120,7 +120,8 @@ class Hosting:
 
     Attributes:
         address: where this node's processes find the lighthouse.
-        job: ``LeaseRecord.job``. Without a fixed address, it is empty until this launcher has joined.
+        job: ``LeaseRecord.job``. It is "home" for every job with a fixed address. For other jobs, it is
+            empty until this launcher has joined.
         has_joined: whether this launcher is part of the job, possibly as a spare.
         rank: this launcher's node rank, or None.
         is_serving: whether this launcher's lighthouse is the job's.
@@ -282,7 +283,7 @@ class Hosting:
         if before is not None and not (is_renewal or is_alone) and self._is_ours(before):
             # A new one at the fixed address lacks its predecessor's epoch, and would not wait for replicas.
             self._needs_start |= before.outcome is None
-            # The holder may have been lost before it told this node's supervisor of the job's success.
+            # The holder may have been lost before it told ``node.machine`` of the job's success.
             for outcome in (before.outcome, self.outcome) if self.has_joined else ():
                 if outcome is not None and any(each.exit_code == DONE for each in outcome.departures):
                     self.inherited_outcome = outcome

@@ -21,7 +21,7 @@ from procguard.wire.rendezvous_messages import CancelKind
 
 
 class EventReporter:
-    """Reports at most one interruption per attempt. Use it only from the agent's main thread."""
+    """Reports at most one interruption per attempt. Use it only from the agent's thread."""
 
     def __init__(
         self, console: LaunchConsole, state: RoundState, hangs: SharedDetector, hook: WorkerHook

@@ -281,9 +281,9 @@ class GroupLoop:
 
     # --- events ---
 
-    def _on_signal(self, number: int) -> None:
-        """Runs on the signal-handling thread."""
-        if number in self._forwarded_signals:
+    def _on_signal(self, number: int, is_stop: bool = False) -> None:
+        """Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``."""
+        if number in self._forwarded_signals and not is_stop:
             self._runner.workers.signal(number)
         else:
             self._inbox.put(machine.Signaled(number))

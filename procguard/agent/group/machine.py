@@ -1,7 +1,8 @@
 """Decides when a group's workers start, stop and restart. Does no I/O.
 
 ``loop`` passes *events* to ``GroupMachine.step``, and performs the *effects* that it returns. Every limit on
-restarts is here, except that the rendezvous counts the failures of all nodes toward ``--max-restarts``.
+the workers' restarts is here, except that the rendezvous counts all nodes' failures toward
+``--max-restarts``.
 
 A *round* is one attempt to run the workers, beginning with a rendezvous of the nodes. If one worker fails,
 all workers restart in a new round. They also restart if the round is *canceled*, which happens when a node
@@ -480,7 +481,7 @@ class GroupMachine:
 
     def _signaled(self, number: int) -> Iterator[Effect]:
         if self._outcome is not None and self._outcome.ending is OutcomeKind.SIGNALED:
-            # A second signal skips the grace period. A replica may get one signal twice, so its node counts.
+            # A second signal skips the grace period. With replicas, ``node.loop`` detects it instead.
             if not self._plan.replicas:
                 yield KillWorkers()
             return

@@ -41,13 +41,13 @@ EXCHANGE_PERIOD = 2
 
 
 class WorkerMonitor:
-    """Monitors one node's workers. Call it only from the agent's main thread.
+    """Monitors one node's workers. Call it only from the agent's thread.
 
     Args:
         directory: The job's log directory, if there is one.
         exchange_values: Publishes this node's value and returns those of all nodes. None if the rendezvous
             backend cannot do this.
-        post: Queues an event for the main thread, which passes it to ``on_hang`` or ``on_stall``.
+        post: Queues an event for the agent's thread, which passes it to ``on_hang`` or ``on_stall``.
     """
 
     def __init__(

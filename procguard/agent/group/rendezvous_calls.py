@@ -134,7 +134,7 @@ class RendezvousCalls:
         self._rendezvous.finished()
         try:
             succeeded = self._rendezvous.all_finished(timeout_s)
-        except Exception as error:  # noqa: BLE001 - re-raised by the agent's main thread
+        except Exception as error:  # noqa: BLE001 - re-raised by the agent's thread
             self.error = error
             self._post(machine.OthersFinished(OutcomeKind.RENDEZVOUS_FAILED, str(error)))
             return

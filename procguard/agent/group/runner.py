@@ -31,7 +31,7 @@ class WorkerRunner:
     """Runs the agent's worker processes.
 
     Args:
-        post: Passes an event to the agent's main thread.
+        post: Passes an event to the agent's thread.
         stack: Closing it stops the workers and releases all resources.
     """
 

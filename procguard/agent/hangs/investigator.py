@@ -39,13 +39,13 @@ class Stall(NamedTuple):
 
 
 class Investigator:
-    """Collects and logs the diagnosis of each round. Use it only from the agent's main thread.
+    """Collects and logs the diagnosis of each round. Use it only from the agent's thread.
 
     Args:
         hook: Gives access to the collectives, stacks and exceptions that the workers report.
         hangs: Decides when the workers are hung.
         exchange_values: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
-        post: Passes an event to the main thread.
+        post: Passes an event to the agent's thread.
         record: Writes an entry to the event log, given its name and fields.
     """
 

@@ -42,7 +42,7 @@ class GroupThread:
     when it does end.
 
     Args:
-        run: Runs the agent with ``link``.
+        run: ``launch.run_group``, bound to the group's plan and ``link``.
         previous: The group's last run, which must release the group's resources first.
     """
 
@@ -127,7 +127,7 @@ def group_plan(plan: JobPlan, placement: GroupPlacement, lighthouse: Address) ->
 def group_variables(
     plan: JobPlan, placement: GroupPlacement, lighthouse: Address, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the environment overrides for one group's agent. An empty value means unset."""
+    """Return the environment overrides for one group's agent. ProcGuard treats an empty value as unset."""
     cleared = ["REPLICA_ID", health_port.PORT_ENV_VAR]
     if plan.external_lighthouse is None:  # a lighthouse that procguard-run starts does not use encryption
         cleared.append("PROCGUARD_KEYS")

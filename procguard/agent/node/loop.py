@@ -198,7 +198,7 @@ class NodeLoop:
         elif isinstance(effect, machine.StartAgent):
             self._start(effect.group, self._placements[effect.group])
         elif effect.force:
-            self._threads[effect.group].kill("the job has ended")
+            self._threads[effect.group].kill("the group did not stop in time")
         else:
             # Avoid SIGTERM, which can make the workers save a checkpoint that the ended job does not need.
             self._threads[effect.group].stop(signal.SIGHUP)

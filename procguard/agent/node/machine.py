@@ -4,8 +4,8 @@ Each group has an *agent*, the thread that runs its workers and restarts them. T
 only if the agent itself fails, or if the job continues after it had appeared to end.
 
 The launcher reports the state of its groups to the lighthouse (the quorum server). The lighthouse replies
-with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
-unreachable, the launcher falls back on the last record that it received.
+with the job's *outcome*: its progress, and whether it has ended. If the lighthouse is unreachable, the
+launcher falls back on the last outcome that it received.
 
 A job can appear to have ended and then continue, for example if one replica leaves early or the script has
 several training phases. A group that stops because the job appears to have ended is therefore only *on hold*.
@@ -134,7 +134,7 @@ class NodeMachine:
         self._serial = 1
         self._status: LaunchStatus | None = None
         self._last_known: LaunchStatus | None = None
-        """The last lighthouse reply that included a job record."""
+        """The last lighthouse reply that included an outcome."""
         self._received_at = now
         self._suspensions = SuspensionDetector(now)
         self._signal: int | None = None
@@ -161,10 +161,10 @@ class NodeMachine:
                 group.finished_step = status.departure.step
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
-        """Call this after passing the agent's last status to ``observe``. Negative codes are signals."""
+        """Call this after passing the agent's last status to ``observe``."""
         group = self._groups[name]
         group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
-        group.exit_code, group.exit_text = exit_code if exit_code >= 0 else SIGNAL_BASE - exit_code, text
+        group.exit_code, group.exit_text = exit_code, text
         group.finished_step = None if exit_code == DONE else group.finished_step
         self._serial += 1
 
@@ -203,7 +203,7 @@ class NodeMachine:
 
     @property
     def outcome(self) -> OutcomeView:
-        """The last job record that the lighthouse sent."""
+        """The last outcome that the lighthouse sent."""
         return (self._last_known.record if self._last_known else None) or OutcomeView()
 
     @property

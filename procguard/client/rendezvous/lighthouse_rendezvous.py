@@ -1,7 +1,8 @@
 """Implements ``rounds.Rendezvous`` on top of the lighthouse, the server that coordinates the nodes.
 
-A *run* is the whole job. A *round* is one completed rendezvous, and each restart of the workers begins a new
-one. ``SessionThread`` sends this node's state to the lighthouse, and ``Membership`` sends its heartbeats.
+A *run* is the whole job, or one replica of it. A *round* is one completed rendezvous, and each restart of the
+workers begins a new one. ``SessionThread`` sends this node's state to the lighthouse, and ``Membership``
+sends its heartbeats.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def test_a_replica_that_reached_the_last_step_is_not_stopped_after_its_peer_fini
     assert (launcher.exit_code, launcher.count(StopAgent("b"))) == (None, 0)
 
 
-@pytest.mark.parametrize("code", [-9, 1, 143, 200])
+@pytest.mark.parametrize("code", [137, 1, 143, 200])
 @pytest.mark.parametrize(
     ("reset_on_progress", "step", "expected_starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
 )
