@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import signal
@@ -14,7 +15,9 @@ import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -29,7 +32,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.layouts import STAGING
 from procguard.snapshots.options import CheckpointOptions
-from procguard.snapshots.storage import bucket, locations
+from procguard.snapshots.storage import bucket, failures, locations
 from procguard.snapshots.storage.locations import absolute, locate, storage_at
 from procguard.snapshots.writing import free_space
 from procguard.system.network.servers import ReservedPort
@@ -275,6 +278,35 @@ def test_an_unreachable_server_gives_one_message_for_every_request(url, monkeypa
                 request()
             messages.add(str(caught.value))
     assert len(messages) == 1
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("status", [400, 403, 429, 500, 503])
+def test_only_a_server_that_is_busy_or_broken_counts_as_a_failure_that_may_pass(url, monkeypatch, status):
+    class Refuser(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_error(status)
+
+    with HTTPServer(("127.0.0.1", 0), Refuser) as refuser:
+        threading.Thread(target=refuser.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{refuser.server_port}")
+        with pytest.raises(OSError) as caught:
+            storage_at(locate(url), retry_s=0.05).names()
+        refuser.shutdown()
+    assert failures.may_pass(caught.value) == (status >= 429)
+
+
+def test_a_trainer_repeats_a_request_that_may_pass_and_never_calls_it_a_usage_error(monkeypatch):
+    def fail(*codes):
+        errors = [OSError(code, os.strerror(code)) for code in codes]
+        return failures.use_directory("run", Mock(side_effect=[*errors, "done"]))
+
+    assert fail(errno.ESTALE, errno.EIO) == "done"
+    with pytest.raises(UsageError, match=r"'run': .*Permission denied"):
+        fail(errno.ESTALE, errno.EACCES)
+    monkeypatch.setattr(failures, "RETRY_S", -1.0)
+    with pytest.raises(CheckpointError, match="Stale"):
+        fail(errno.ESTALE)
 
 
 @pytest.mark.integration

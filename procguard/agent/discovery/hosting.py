@@ -12,6 +12,8 @@ A job starts in one of two ways:
   node-local directories cannot split the job. If the lighthouse has moved, a retired one at the fixed address
   still tells arriving launchers the directory.
 - Without one. The first launcher to create a record hosts the lighthouse, and the others follow the record.
+  They only visit that lighthouse until they have seen a new record. A copy of the directory gets none, so the
+  launchers that use it start a job of their own.
 """
 
 from __future__ import annotations
@@ -41,6 +43,8 @@ NEWCOMER_DELAY_S = 1.5
 """Launchers that are not part of the job yet contend later, because the others know its outcome."""
 RENEWALS_MISSED_MAX = RENEWALS_REMEMBERED // 2
 """A launcher that was cut off for more renewals must not contend, because the lighthouse forgets it."""
+RECORDS_MISSING_MAX = 2
+"""A directory that lacks more of its holder's records may be a copy. If it is not, contending fails."""
 EPOCH_MARGIN = 600_000
 """A successor skips this many epochs, to pass any that its predecessor used but did not record."""
 ASK_S, FAST_ASK_S = 0.5, 0.1
@@ -93,6 +97,8 @@ class AccessLease:
 
     directory: str
     record: LeaseRecord | None = None
+    known: int = 0
+    """The number of the newest record that this launcher has seen."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +151,8 @@ class Hosting:
         self._own_address = settings.fixed_address if settings.hosts_fixed_address else None
         self._epoch = self._started_after_epoch = self._contact_number = 0
         self._needs_start = self._has_read = self._has_seen_holder = self._is_shared = False
+        self._may_join = settings.fixed_address is not None
+        """Whether the user or a new record has shown that ``address`` is that of this launcher's job."""
         self._record: LeaseRecord | None = None
         self._writing: LeaseRecord | None = None
         self._valid_until: float | None = None
@@ -194,6 +202,13 @@ class Hosting:
     def _is_ours(self, record: LeaseRecord) -> bool:
         return record.launch == self._settings.launch and self.job in ("", record.job)
 
+    def _is_behind(self, record: LeaseRecord) -> bool:
+        """Return whether the holder of ``record`` seems to write its newer records to another directory."""
+        answer = self.answer
+        if self._may_join or answer is None or answer.owner != record.holder:
+            return False
+        return answer.lease_number > record.number + RECORDS_MISSING_MAX
+
     # --- events
 
     def directory_named(self, directory: str) -> None:
@@ -218,12 +233,14 @@ class Hosting:
         if not self.has_joined:
             self.error = UsageError(text)
 
-    def storage_failed(self, text: str, now: float) -> None:
+    def storage_failed(self, text: str, now: float, *, may_pass: bool = True) -> None:
         if self._writing is not None or self._record is None:
             self._failing_since = min(self._failing_since, now)
         self._note_outage(text, now)
         self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
-        if self.address is None:
+        if self.address is None and may_pass:
+            self._log_once(f"Cannot use {self._directory}: {text}. Retrying")
+        elif self.address is None:
             self.error = UsageError(f"--checkpoint-dir: cannot use {self._directory!r}: {text}")
         elif not self._settings.is_alone:
             self._log_once(
@@ -242,6 +259,7 @@ class Hosting:
         began_at, written, before = self._accessed_at, self._writing, self._record
         if began_at is not None and now - began_at > VALID_S:
             self._note_outage("the storage did not respond", now)
+        was_empty = self._has_read and before is None
         self._accessed_at, self._writing, self._has_read = None, None, True
         if record is None:  # the directory is new, or was deleted
             return
@@ -273,10 +291,14 @@ class Hosting:
             if self.has_joined and (self._has_seen_holder or is_followed):
                 self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
         elif has_advanced or not self.job:
+            self._may_join |= has_advanced or was_empty
             self._follow(record, now)
 
     def _hold(self, record: LeaseRecord, before: LeaseRecord | None, began_at: float, now: float) -> None:
         is_alone, is_renewal = self._settings.is_alone, before is not None and before.holder == record.holder
+        if before is not None and self._is_behind(before):
+            self._log_once(f"{self._directory} is a copy of a running job's directory. Starting another job")
+        self._may_join = True
         if is_renewal and self._valid_until is not None and now > self._valid_until:
             # A contender's unfinished file reads as this renewal. Outwait the lease that it could have.
             self._start_at = now + VALID_S
@@ -330,6 +352,8 @@ class Hosting:
         settings, record = self._settings, self._record
         self.answer, self._contact_at, self._epoch = answer, now, max(self._epoch, answer.epoch)
         self._contact_number = max(answer.lease_number, record.number if record else 0)
+        if not self._may_join:
+            return
         self._is_shared |= settings.fixed_address is None and 2 * answer.present > max(settings.node_count, 2)
         if self._presence is not Presence.PRESENT:
             # The lighthouse forgets a rendezvous once its nodes have left.
@@ -425,19 +449,20 @@ class Hosting:
             self._epoch,
             0 if self.has_joined else settings.unnamed_nodes,
         )
+        visit = request._replace(presence=Presence.VISITING, rank=None)
         if self.address is not None:
-            yield Send(self.address, request)
+            yield Send(self.address, request if self._may_join else visit)
         visited = [self._own_address, settings.fixed_address if self.is_serving else None]
         if record is not None and self._is_ours(record) and not record.is_released:
             visited.append(parse_address(record.address))
         for address in dict.fromkeys(visited):
             if address is not None and address != self.address:
-                yield Send(address, request._replace(presence=Presence.VISITING, rank=None))
+                yield Send(address, visit)
 
     def _access(self, now: float) -> Iterator[Effect]:
         if not self._directory or self._accessed_at is not None:
             return
-        is_confirmed = now - self._holder_answered_at < 2 * ASK_S + FAST_READ_S
+        is_confirmed = self._may_join and now - self._holder_answered_at < 2 * ASK_S + FAST_READ_S
         if self.is_holder and self.is_serving:
             if now >= self._access_at and not self._settings.is_alone:
                 yield self._begin_access(self._next_record(), RENEW_S, now)
@@ -449,7 +474,7 @@ class Hosting:
 
     def _begin_access(self, record: LeaseRecord | None, interval_s: float, now: float) -> AccessLease:
         self._accessed_at, self._writing, self._access_at = now, record, now + interval_s
-        return AccessLease(self._directory, record)
+        return AccessLease(self._directory, record, self._record.number if self._record else 0)
 
     def _should_contend(self, now: float) -> bool:
         record, settings = self._record, self._settings
@@ -461,7 +486,7 @@ class Hosting:
             is_needed = self.outcome is None or self.rank is not None
             if not (record is not None and self._is_ours(record) and self._has_seen_holder and is_needed):
                 return False
-        if record is None or record.is_released:
+        if record is None or record.is_released or self._is_behind(record):
             return True
         if self.is_serving and (record.host, record.address) == (settings.host, str(self._own_address)):
             return True  # this launcher listens on the holder's port, so the holder has exited
@@ -475,7 +500,8 @@ class Hosting:
 
     def _next_record(self) -> LeaseRecord:
         settings, last = self._settings, self._record or LeaseRecord(0)
-        continues = self._is_ours(last) and (self.is_holder or self.has_joined or last.outcome is None)
+        is_unfinished = last.outcome is None and not self._is_behind(last)
+        continues = self._is_ours(last) and (self.is_holder or self.has_joined or is_unfinished)
         if not (continues or self.has_joined):
             self._epoch = 0
         # Record the margin in advance, in case this launcher uses it and cannot write another record.
@@ -509,9 +535,13 @@ class Hosting:
             return
         if self._conflict_since < inf:
             waiting_for = f"a conflict to end: {self._conflict}"
+        elif now - self._problem_at < LAPSED_S and settings.fixed_address is None:
+            waiting_for = f"the storage to recover: {self._problem}"
         elif answer is None or now - self._contact_at > UNREACHABLE_S:
             waiting_for = f"the lighthouse at {self.address}" if self.address else "the lease"
             waiting_for += f" in {self._directory}" if record is None and not self.address else ""
+        elif not self._may_join:
+            waiting_for = f"the node that hosts the lighthouse to write to {self._directory}"
         elif answer.outcome is not None:
             waiting_for = "the previous job in this directory to exit"
         else:

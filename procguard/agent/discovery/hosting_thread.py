@@ -27,11 +27,12 @@ from procguard.agent.discovery.hosting import Hosting, Settings
 from procguard.agent.plan import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
-from procguard.lighthouse.lease import append_lease, read_lease
+from procguard.lighthouse.lease import append_lease, free_space, read_lease, reserve_space
 from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder
 from procguard.snapshots.keeper import READY_SUFFIX
-from procguard.snapshots.storage.locations import BucketUrl, locate
+from procguard.snapshots.storage.failures import may_pass
+from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
 from procguard.system.network.addresses import reachable_address
@@ -97,6 +98,7 @@ class HostingThread:
         self._addresses: list[Address] = []
         self._connections: dict[Address, tuple[Observer, float]] = {}
         self._is_closed = False
+        self._reserved_in: Location | None = None
         self._inbox: SimpleQueue[Callable[[float], None]] = SimpleQueue()
         self._wakeup = Wakeup()
         files = TemporaryDirectory(prefix="procguard_hosting_", ignore_cleanup_errors=True)
@@ -267,18 +269,24 @@ class HostingThread:
             if record is not None and not record.address:
                 self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
                 record = replace(record, address=str(Address(self._host, self._ports.port)))
-            newest = read_lease(directory) if record is None else append_lease(directory, record)
+            newest = append_lease(directory, record) if record else read_lease(directory, effect.known)
         except (OSError, ValueError, UsageError) as error:
-            self._post(partial(self.state.storage_failed, getattr(error, "strerror", "") or str(error)))
-        else:
-            self._post(partial(self.state.stored, newest))
+            text = getattr(error, "strerror", "") or str(error)
+            self._post(partial(self.state.storage_failed, text, may_pass=may_pass(error)))
+            return
+        self._post(partial(self.state.stored, newest))
+        if newest is not None and not (newest.is_released or self._settings.is_alone or self._is_closed):
+            self._reserved_in = directory
+            reserve_space(directory, self._settings.token)
 
     def _release(self) -> None:
         self._handle_events(time.monotonic())
-        if (effect := self.state.release()) is None:
-            return
-        if isinstance(locate(effect.directory), BucketUrl) or os.path.isdir(effect.directory):
+        effect = self.state.release()
+        if effect and (isinstance(locate(effect.directory), BucketUrl) or os.path.isdir(effect.directory)):
             self._access(effect)
+        if self._reserved_in is not None:
+            is_last = effect is not None and self.state.outcome is not None
+            free_space(self._reserved_in, None if is_last else self._settings.token)
 
     def _start(self, after_epoch: int) -> None:
         assert self._ports is not None

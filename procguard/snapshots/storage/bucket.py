@@ -29,6 +29,7 @@ WINDOWS_MAX = 4
 _COALESCE_BYTES = 1 << 20
 _SETTING_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
 _SERVER_ERROR = re.compile(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", re.DOTALL)
+_TEMPORARY_STATUS = re.compile(r"HTTP error|status code: (408|429|50[0234])\b")
 _FAILED_REQUEST = re.compile(r"Error performing [A-Z]+ (https?://[^/\s]+)\S* in .*? - (.*)", re.DOTALL)
 
 
@@ -176,7 +177,7 @@ class BucketStorage:
                 kind = FileExistsError
             elif isinstance(error, (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)):
                 kind = PermissionError
-            elif isinstance(error, ConnectionError) or "HTTP error" in text:
+            elif isinstance(error, ConnectionError) or _TEMPORARY_STATUS.search(text):
                 kind = ConnectionError
             if match := _SERVER_ERROR.search(text):
                 text = f"{match[2].rstrip('.')} ({match[1]})"

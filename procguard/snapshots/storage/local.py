@@ -67,12 +67,26 @@ class LocalStorage:
         except FileExistsError:
             return False
         try:
-            write_all(descriptor, content)
+            try:
+                write_all(descriptor, content)
+            finally:
+                os.close(descriptor)  # NFS reports a full disk only here
         except OSError:
             path.unlink()
             raise
-        finally:
-            os.close(descriptor)
+        return True
+
+    def create_in(self, reserve: str, name: str, content: bytes) -> bool:
+        """Like ``create``, but in the blocks of the existing file ``reserve``, which gets a second name.
+
+        The rest of that file is filled with spaces.
+        """
+        with opened(self.path / reserve, os.O_WRONLY) as descriptor:
+            write_all(descriptor, content.ljust(os.fstat(descriptor).st_size))
+        try:
+            os.link(self.path / reserve, self.path / name)
+        except FileExistsError:
+            return False
         return True
 
     def delete(self, name: str) -> None:

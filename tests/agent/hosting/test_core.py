@@ -23,7 +23,7 @@ from procguard.env import Address
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
-from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, Presence
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 
 TICK_S, EPOCH = 0.125, 1000
@@ -67,8 +67,8 @@ class Launcher:
 
     def _store(self, record):
         self._access = None
-        if self.storage == "fails":
-            self.state.storage_failed("Input/output error", self.now)
+        if self.storage in ("fails", "refuses"):
+            self.state.storage_failed("Input/output error", self.now, may_pass=self.storage == "fails")
             return
         if record and (self.record is None or record.number > self.record.number):
             self.record = replace(record, address=record.address or str(OWN))
@@ -155,8 +155,8 @@ def test_time_in_which_a_launcher_was_suspended_does_not_count_toward_a_lapse():
 
 @pytest.mark.parametrize(("outcome", "contends"), [(None, True), (FINISHED, False)])
 def test_a_spare_succeeds_a_holder_that_has_exited_unless_the_job_has_ended(outcome, contends):
-    launcher = newcomer(RECORD, {HOME: ANSWER._replace(rank=None, grant=None)}).run(2.0)
-    launcher.record, launcher.answers = replace(RECORD, number=11, is_released=True, outcome=outcome), {}
+    launcher = newcomer(RECORD, {HOME: ANSWER._replace(rank=None, grant=None)}).run(2.0, is_renewed=True)
+    launcher.record, launcher.answers = replace(RECORD, number=13, is_released=True, outcome=outcome), {}
     launcher.run(3.0)
     assert (launcher.has_contended, launcher.state.has_job_exited(launcher.now)) == (contends, not contends)
 
@@ -274,11 +274,56 @@ def test_a_takeover_that_the_storage_has_delayed_says_why(storage, problem):
     assert problem in start.problem and 30 < start.delay_s < 55
 
 
+def test_a_newcomer_retries_a_storage_error_that_may_pass():
+    launcher = newcomer(RECORD, {HOME: ANSWER})
+    launcher.storage = "fails"
+    assert "Input/output error" in launcher.run(30.0).all(Log)[-1].text
+    launcher.storage = "works"
+    assert launcher.run(4.0, is_renewed=True).state.has_joined and launcher.state.error is None
+
+
+@pytest.mark.parametrize(("storage", "kind"), [("fails", LighthouseUnreachable), ("refuses", UsageError)])
+def test_only_a_permanent_storage_error_is_a_usage_error(storage, kind):
+    launcher = Launcher(RECORD, {}, fixed_address=None, rank=None, timeout_s=5.0)
+    launcher.storage = storage
+    error = launcher.run(1.0 if kind is UsageError else 6.0).state.error
+    assert type(error) is kind and "Input/output error" in str(error)
+
+
+# --- copies of the directory
+
+
+def presences_at(launcher, address):
+    return {each.message.presence for each in launcher.all(Send) if each.address == address}
+
+
+def test_a_launcher_with_a_copy_of_the_directory_starts_its_own_job():
+    copied = replace(RECORD, is_shared=False)  # see ``read_lease``
+    launcher = newcomer(copied, {HOME: ANSWER._replace(lease_number=20), OWN: OWN_ANSWER}).run(1.0)
+    assert presences_at(launcher, HOME) == {Presence.VISITING}
+    assert launcher.state.address == OWN and launcher.record.job != RECORD.job
+    assert "is a copy" in launcher.all(Log)[0].text
+    assert not launcher.state.has_joined, "the other job's nodes do not show that this directory is shared"
+
+
+def test_a_launcher_waits_for_a_holder_that_cannot_write_and_then_joins():
+    launcher = newcomer(RECORD, {HOME: ANSWER}).run(60.0)
+    assert presences_at(launcher, HOME) == {Presence.VISITING} and not launcher.has_contended
+    assert launcher.run(1.5, is_renewed=True).state.rank == 1
+
+
+def test_a_launcher_with_a_stale_view_of_the_directory_joins_the_running_job():
+    launcher = newcomer(RECORD, {}).run(1.0)
+    launcher.state.receive(HOME, answer := ANSWER._replace(lease_number=20), launcher.now)
+    launcher.record, launcher.answers = replace(RECORD, number=20), {HOME: answer}
+    assert launcher.run(1.0).state.rank == 1 and launcher.record.holder == RECORD.holder
+
+
 # --- ranks and conflicts
 
 
 def test_a_launcher_whose_seat_was_given_away_becomes_a_spare():
-    launcher = newcomer(RECORD, {HOME: ANSWER}).run(2.0)
+    launcher = newcomer(RECORD, {HOME: ANSWER}).run(2.0, is_renewed=True)
     assert launcher.state.rank == 1
     launcher.answers = {HOME: ANSWER._replace(rank=None, grant=None)}
     assert launcher.run(1.0).state.rank is None and launcher.state.error is None

@@ -12,11 +12,12 @@ from procguard.adapters.torch.checkpointing.consolidation import Consolidation
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
-from procguard.errors import CheckpointError, UsageError
+from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
 from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, snapshots_in
+from procguard.snapshots.storage.failures import use_directory
 from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
@@ -185,10 +186,7 @@ class Resumption:
         return 0
 
     def _checkpoint_steps(self) -> list[int]:
-        try:
-            return self._directory.steps() if self._ranks.rank == 0 else []
-        except OSError as error:
-            raise UsageError(f"cannot use checkpoint_dir {str(self._directory.path)!r}: {error}") from None
+        return use_directory(self._directory.path, self._directory.steps) if self._ranks.rank == 0 else []
 
     def _warn(self, text: str) -> None:
         if self._ranks.rank == 0:

@@ -14,7 +14,6 @@ All ranks of a replica make the same calls. A typical step is::
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import time
@@ -51,6 +50,7 @@ from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.owners import check_owner, claim
 from procguard.snapshots.schedule import OVERHEAD, Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
+from procguard.snapshots.storage.failures import NO_SPACE, use_directory
 from procguard.system.threads import JobThread
 
 COMPARE_FIRST, COMPARE_EVERY = 8, 101
@@ -175,7 +175,7 @@ class Snapshotter:
         ranks = self._ranks
         self._model.compare_optimizers(ranks)
         self._job = replace(self._job, since=ranks.gather(time.time())[0])
-        ranks.run_on_all_ranks(partial(self._use_directory, self.directory.storage.check))
+        ranks.run_on_all_ranks(partial(use_directory, self.directory.path, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:
             mirrors = self._memory.held_mirrors(stack) if ranks.rank == self._memory.neighbors[0] else None
@@ -189,7 +189,8 @@ class Snapshotter:
                 slot.resumes += 1
                 self._resumed_slot = slot
             ranks.run_on_all_ranks(partial(self._load, load, resumed))
-        ranks.run_on_all_ranks(partial(self._on_rank_0, partial(self._acquire_directory, resumed)))
+        ranks.run_on_all_ranks(partial(self._on_rank_0, self._claim_directory))
+        ranks.run_on_all_ranks(partial(self._on_rank_0, partial(self._review_checkpoints, resumed)))
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
         self.directory.job = self._job
         self._plan_buffers(resumed, self._pair(resumed, mirrors))
@@ -245,23 +246,19 @@ class Snapshotter:
 
     def _on_rank_0(self, function: Callable[[], object]) -> None:
         if self._ranks.rank == 0:
-            self._use_directory(function)
+            use_directory(self.directory.path, function)
 
-    def _use_directory(self, function: Callable[[], object]) -> None:
-        try:
-            function()
-        except OSError as error:
-            raise UsageError(f"cannot use checkpoint_dir {str(self.directory.path)!r}: {error}") from None
-
-    def _acquire_directory(self, resumed: Resumed | None) -> None:
+    def _claim_directory(self) -> None:
         try:
             self._resources.callback(
                 claim(self.directory.path, self._job, self._replica, self._memory.session).close
             )
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno not in NO_SPACE:
                 raise
             self._disk.report(f"cannot claim the directory: {error}")
+
+    def _review_checkpoints(self, resumed: Resumed | None) -> None:
         for step in resumed.damaged if resumed else ():
             self.directory.mark_damaged(step)
         for step in self.directory.steps()[:1]:

@@ -1,0 +1,53 @@
+"""Tells storage errors that may pass from those that the user must fix."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from procguard.errors import CheckpointError, UsageError
+from procguard.snapshots.storage.bucket import RETRY_S
+
+T = TypeVar("T")
+
+NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
+_TEMPORARY = NO_SPACE | {
+    errno.EAGAIN,
+    errno.EBUSY,
+    errno.EHOSTDOWN,
+    errno.EHOSTUNREACH,
+    errno.EIO,
+    errno.EMFILE,
+    errno.ENETDOWN,
+    errno.ENETUNREACH,
+    errno.ENFILE,
+    errno.ENOLCK,
+    errno.ENOMEM,
+    errno.ENOTCONN,
+    errno.ESTALE,
+}
+
+
+def may_pass(error: BaseException) -> bool:
+    """Return whether the same request may succeed later, without a change to the job's settings."""
+    return isinstance(error, (ConnectionError, TimeoutError)) or getattr(error, "errno", None) in _TEMPORARY
+
+
+def use_directory(directory: object, function: Callable[[], T]) -> T:
+    """Call ``function`` on a trainer's checkpoint directory, and repeat it after errors that may pass.
+
+    Raises:
+        CheckpointError: such errors have lasted for ``RETRY_S``. The launcher may restart the trainer.
+        UsageError: there was another error.
+    """
+    deadline, pause_s = time.monotonic() + RETRY_S, 0.05
+    while True:
+        try:
+            return function()
+        except OSError as error:
+            if not may_pass(error) or time.monotonic() > deadline:
+                kind = CheckpointError if may_pass(error) else UsageError
+                raise kind(f"cannot use checkpoint_dir {str(directory)!r}: {error}") from None
+        time.sleep(pause_s := min(2 * pause_s, 1.0))
