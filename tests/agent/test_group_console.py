@@ -16,7 +16,7 @@ from procguard.agent.spec import Diagnosis
 from procguard.report.console import groups
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.record import Incident
-from procguard.report.recorder import Recorder
+from procguard.report.recorder import Recorder, Summary
 from procguard.wire.feed_messages import EventCause
 from procguard.wire.progress_messages import Report
 from procguard.wire.rendezvous_messages import CancelKind
@@ -75,3 +75,19 @@ def test_a_terminated_rank_is_named_only_if_no_launcher_explains_its_exit_in_tim
     assert [line.text for line in lines] == [
         "step 5: replica 1 (far) exited with code 143 (rank 1). Training waits for a replica."
     ]
+
+
+@pytest.mark.parametrize("is_writer", [False, True])
+def test_a_signaled_node_that_wrote_the_report_names_it_without_claiming_that_the_job_stopped(
+    caplog, is_writer
+):
+    console = LaunchConsole(is_command=True)
+    console.open("Running")
+    console.recorder = Mock(
+        **{"finish.return_value": Summary(61, 9.0, 0, 0.5, "a.html", is_stored=is_writer)}
+    )
+    console.has_left = console.is_stopped = True
+    console.finish_report(143)
+    console.close(143)
+    assert caplog.messages[-1].startswith("This node left the job at step 61 after")
+    assert caplog.messages[-1].endswith("No failures, 50.0 % goodput. Report: a.html") == is_writer

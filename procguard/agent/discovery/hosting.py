@@ -337,6 +337,11 @@ class Hosting:
         if answer.is_retired:
             is_current = answer.owner == settings.token and answer.epoch > self._started_after_epoch
             self._needs_start |= self.is_serving and is_current
+            if self._needs_start and self._valid_until is not None and now > self._valid_until:
+                self._log_once(
+                    f"The lighthouse has paused: this node cannot renew the lease in {self._directory}, and "
+                    "a silent node may take over. The job continues once the storage works"
+                )
             return
         if record is not None and answer.owner == record.holder and self._is_ours(record):
             self._holder_answered_at, self._has_seen_holder = now, True

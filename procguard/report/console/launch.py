@@ -10,7 +10,7 @@ from typing import Literal
 
 from procguard.exit_codes import DONE
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
-from procguard.report.console.wording import Errors, Line, counted, last_line, leaving_line, sentences
+from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
 from procguard.report.journal import described
 from procguard.report.recorder import Recorder, Summary
@@ -109,7 +109,9 @@ class LaunchConsole:
         summary, outcome = self._summary, self._outcome(exit_code)
         step, duration_s = self.step or (summary.step if summary else 0), time.monotonic() - self._opened_at
         remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
-        if self.has_left and outcome != "finished":
+        has_left = self.has_left and outcome != "finished"
+        # The writer adds the figures so far, because all other nodes may be leaving as well.
+        if has_left and not (outcome == "stopped" and summary and summary.is_stored):
             log_lines([leaving_line(step, duration_s, *remarks, is_error=outcome == "failed")])
             return
         failures, goodput, report = (
@@ -124,7 +126,8 @@ class LaunchConsole:
             remarks.insert(0, f"These figures cover only this launch{repeats}")
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
-        log_lines([last_line(outcome.capitalize(), step, duration_s, failures, goodput, report, *remarks)])
+        verb = LEFT if has_left else outcome.capitalize()
+        log_lines([last_line(verb, step, duration_s, failures, goodput, report, *remarks)])
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:
         return "finished" if exit_code == DONE else "stopped" if self.is_stopped else "failed"

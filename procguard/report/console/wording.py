@@ -10,6 +10,7 @@ from typing import NamedTuple
 from procguard.report.console.events import Raised
 from procguard.system.text import ELLIPSIS, format_duration, join_names, printable
 
+LEFT = "This node left the job"
 MESSAGES_MAX = 1_000
 
 
@@ -49,7 +50,7 @@ def event_line(step: int | None, *parts: str, details: str = "") -> Line:
 def last_line(
     verb: str, step: int, duration_s: float, failures: int, goodput: float | None, report: str, *remarks: str
 ) -> Line:
-    """``verb`` is "Finished", "Stopped" or "Failed"."""
+    """``verb`` is "Finished", "Stopped", "Failed" or ``LEFT``."""
     where = f" at step {step}" if step else ""
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
     figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
@@ -62,9 +63,7 @@ def last_line(
 def leaving_line(step: int, duration_s: float, *remarks: str, is_error: bool) -> Line:
     """Return the last line of a node that does not know how the job ends."""
     where = f" at step {step}" if step else ""
-    return Line(
-        sentences(f"This node left the job{where} after {format_duration(duration_s)}", *remarks), is_error
-    )
+    return Line(sentences(f"{LEFT}{where} after {format_duration(duration_s)}", *remarks), is_error)
 
 
 class Errors:

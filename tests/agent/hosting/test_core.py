@@ -172,6 +172,15 @@ def test_a_holder_with_a_hung_disk_keeps_serving_but_does_not_extend_the_lease()
     assert launcher.update.valid_until <= 2.0 + VALID_S
 
 
+def test_a_holder_says_at_once_that_the_storage_has_paused_its_lighthouse():
+    launcher = node_0(None).run(2.0)
+    launcher.storage = "hangs"
+    assert not launcher.run(10.0).all(Log)
+    launcher.answers = {HOME: OWN_ANSWER._replace(is_retired=True)}
+    (log,) = launcher.run(10.0).all(Log)
+    assert "cannot renew the lease in /shared" in log.text
+
+
 def test_a_holder_whose_number_was_taken_retires_its_lighthouse_and_follows():
     launcher = node_0(None).run(2.0)
     launcher.record = MOVED
