@@ -386,6 +386,14 @@ def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_repla
     assert (report.step, report.host_failures, report.steps_lost, report.lost_s) == (19, [("a", 1)], 2, 22)
 
 
+def test_a_job_that_is_stopped_on_all_nodes_loses_no_time_while_it_shuts_down():
+    journal = attempt(Journal("1"), 0, range(1, 11), 100)
+    journal.add(described(EventKind.DEPARTURE, "", ["a"], "stopped on request"), 115)
+    journal.record.outcome = "stopped"
+    report = build_report("", [journal.record])
+    assert (report.lost_s, report.goodput, report.failures) == (0, 1, 0)
+
+
 def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeated():
     journal = attempt(Journal("1"), 0, range(1, 11), 100)
     journal.add(described(EventKind.FAILURE, "", ["a"], "heartbeat timed out"), 125)
