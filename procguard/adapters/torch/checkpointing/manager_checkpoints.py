@@ -26,6 +26,7 @@ from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.outlier_runs import OutlierRuns
+from procguard.wire.messages import Incarnation, LeaveReason
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
 BLOCKED_POLLS = 3
@@ -55,6 +56,8 @@ class ManagerCheckpoints:
         self._can_save_live_state = self._is_writer = True
         self._has_lost_peer = self._is_withholding = False
         self._blocked_at = self._blocked_polls = 0
+        self._last_peers: set[Incarnation] = set()
+        """The members of the last quorum that had several, until a checkpoint has made up for their loss."""
         self.ctrl_c, self._is_single_rank = CtrlC(), joined.group_world_size == 1
         is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
         state.add_settings(manager.settings)
@@ -113,6 +116,8 @@ class ManagerCheckpoints:
             self._can_save_live_state = not self._is_withholding
             self._has_lost_peer, self._is_writer = False, is_writer
             self.ctrl_c.step_ended()
+            if self._manager.has_peers and not self._membership.group_rank:
+                self._save_if_only_copy()
             report_rollback(self._unreported_step, self.state.step - 1)
             self._unreported_step = 0
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
@@ -127,6 +132,21 @@ class ManagerCheckpoints:
             self._membership.status.write_checkpoint_info(
                 *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
             )
+
+    def _save_if_only_copy(self) -> None:
+        """Request one checkpoint when a failure has left this replica alone with the state."""
+        if len(members := self._manager.members()) > 1:
+            self._last_peers = {each.incarnation for each in members}
+            return
+        # A peer that leaves gracefully writes its own checkpoint, and a slow one still has its state.
+        has_lost_peer = self._last_peers and any(
+            each.incarnation in self._last_peers
+            and (not each.left_in_good_order or each.cause.leave_reason is LeaveReason.FAILED)
+            for each in self._manager.failures()
+        )
+        if has_lost_peer or self._unreported_step:  # a restarted replica does not know its former peers
+            self._last_peers = set()
+            self.snapshots.request_checkpoint()
 
     def discard_state(self) -> None:
         """Keep this rank's state, which differs from the majority's, from being saved or resumed."""

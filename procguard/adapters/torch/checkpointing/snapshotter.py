@@ -309,6 +309,10 @@ class Snapshotter:
         self._volatile.update(_changed(self._versions))
         self._versions = []
 
+    def request_checkpoint(self) -> None:
+        """Write a checkpoint after the next ``vote`` as the writer. One rank's request is enough."""
+        self._schedule.request_checkpoint()
+
     def save_soon(self) -> None:
         """Start writing the newest snapshot to disk, and also checkpoint after the next step. Thread-safe."""
         self._schedule.request_checkpoint()

@@ -153,6 +153,64 @@ def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
     runs.assert_trained(saved)
 
 
+def start_replica(runs, address, replica, *words, **options):
+    environ = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3, "REPLICA_GROUP_ID": replica}
+    return runs.start(
+        "--steps=100000", "--pause=0.05", "--min-replicas=1", *words, environ=environ, **options
+    )
+
+
+def await_steps(runs, *replicas):
+    """Wait until each of the replicas has committed ten more steps."""
+    known = len(runs.events("step"))
+
+    def count(replica):
+        return sum(
+            (each["replica"], each["rank"]) == (str(replica), 0) for each in runs.events("step")[known:]
+        )
+
+    runs.until(lambda: min(map(count, replicas)) >= 10)
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.chaos)])
+def test_one_checkpoint_is_written_when_failures_leave_one_replica(runs, ranks):
+    with lighthouse(*PATIENT) as address:
+        replicas = [start_replica(runs, address, each, ranks=ranks) for each in range(3)]
+        for lost, alive in enumerate([(0, 1, 2), (1, 2)]):
+            await_steps(runs, *alive)
+            assert runs.checkpoints.steps() == []
+            for each in replicas[lost]:
+                os.kill(each.pid, signal.SIGKILL)
+        runs.until(runs.checkpoints.steps)
+        await_steps(runs, 2)
+        (saved,) = runs.checkpoints.steps()
+    assert saved <= max(each["step"] for each in runs.events("step") if each["replica"] == "1") + 3
+    runs.assert_trained(saved)
+
+
+@pytest.mark.chaos
+def test_the_last_replica_writes_no_extra_checkpoint_if_its_peer_stops_gracefully(runs):
+    with lighthouse(*PATIENT) as address:
+        leaving, _ = (start_replica(runs, address, each, ranks=1) for each in range(2))
+        await_steps(runs, 0, 1)
+        os.kill(leaving[0].pid, signal.SIGTERM)
+        assert runs.wait(leaving) == [143]
+        await_steps(runs, 1)
+        last = max(each["step"] for each in runs.events("step") if each["replica"] == "0")
+        assert runs.checkpoints.steps() == [last]
+
+
+@pytest.mark.chaos
+def test_a_restarted_replica_that_trains_alone_writes_a_checkpoint(runs, make_keeper):
+    keepers = [make_keeper()]
+    with lighthouse(*PATIENT) as address:
+        runs.wait(start_replica(runs, address, 0, "--faults=8:*:1", ranks=1, keepers=keepers))
+        assert runs.checkpoints.steps() == []
+        start_replica(runs, address, 0, ranks=1, keepers=keepers)
+        await_steps(runs, 0)
+        assert runs.until(runs.checkpoints.steps) == [runs.starts()[-1] + 1]
+
+
 def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
     with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0, "NUM_REPLICA_GROUPS": 1}

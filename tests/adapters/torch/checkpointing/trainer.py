@@ -80,7 +80,7 @@ def with_prepare(options, model, data, arguments):
         DataLoader(data, 2, num_workers=options.workers),
         scheduler,
         global_batch_size=GLOBAL_BATCH,
-        min_replica_size=int(os.environ.get("NUM_REPLICA_GROUPS", "1")),
+        min_replica_size=options.min_replicas or int(os.environ.get("NUM_REPLICA_GROUPS", "1")),
         state_dict=lambda: seen,
         load_state_dict=seen.update,
         **arguments,
@@ -206,6 +206,7 @@ def main(words):
     parser.add_argument("--layout", choices=["plain", "tp", "tp+fsdp", "hsdp", "stages"])
     parser.add_argument("--divided", choices=["keys", "values", "local"])
     parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--min-replicas", type=int)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--corrupt-at", type=int)
     parser.add_argument("--corrupt-ranks", type=int, nargs="*", default=[0, 1])
