@@ -48,6 +48,7 @@ PURE = {
     "report.console.workers",
     "agent.plan",
     "lighthouse.node_list",
+    "lighthouse.regrouping",
     "lighthouse.rendezvous.notes",
     "lighthouse.quorum.observers",
     "hook.locations",

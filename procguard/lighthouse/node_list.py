@@ -19,6 +19,7 @@ from procguard.lighthouse.member_list import drop_oldest
 from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
+from procguard.lighthouse.regrouping import RankState, moves
 from procguard.lighthouse.rendezvous.run import Run
 from procguard.wire.messages import Incarnation, clipped
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest, Presence
@@ -33,6 +34,8 @@ CLAIMS_S = 5.0
 """After a restart or a stall, the time that launchers get to claim their ranks before spares take them."""
 DOUBT_S = 10.0
 """How long a launcher with another command than the owner's waits for signs that it is of another job."""
+REGROUP_S = 1.0
+"""The interval between attempts to regroup, each of which visits all launchers."""
 OTHER_JOB = "another job, with another command, uses this address and port"
 _PREDECESSOR = ""
 """The token that stands for all launchers that only an earlier lighthouse has known."""
@@ -46,6 +49,7 @@ class _Launcher:
     host: str = ""
     command: str = ""
     can_succeed: bool = False
+    is_rank_fixed: bool = False
     rank: int | None = None
     grant: Incarnation | None = None
     was_spare: bool = False
@@ -78,6 +82,9 @@ class NodeList:
         self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
         self._claims_until = now + CLAIMS_S if options.restarted else now
         self._by_rank: dict[int, _Launcher] = {}
+        self._left_at: dict[int, float] = {}
+        """When a launcher last gave up each rank."""
+        self._began_at = self._regroup_at = now
         self._other_commands: set[str] = set()
         """The commands of other jobs that have tried to use the owner's port."""
         self._doubted_since: dict[str, float] = {}
@@ -129,7 +136,7 @@ class NodeList:
             if request.presence is Presence.VISITING and request.rank == 0 and owner:
                 self._other_commands |= {request.command} - {owner.command}
             if request.presence is Presence.PRESENT and not self.is_retired and self._doubts(request, now):
-                self._remove(request)
+                self._remove(request, now)
                 problem = OTHER_JOB if owner else "the lighthouse is starting"
                 answer = answer._replace(problem=problem, is_other_job=owner is not None)
             else:
@@ -168,7 +175,7 @@ class NodeList:
 
     def _admit(self, answer: NodeListAnswer, request: NodeListRequest, now: float) -> NodeListAnswer:
         if request.presence is not Presence.PRESENT:
-            self._remove(request)
+            self._remove(request, now)
             return answer
         launcher = self._launchers.get(request.token)
         if launcher is None:
@@ -180,12 +187,15 @@ class NodeList:
         launcher.host, launcher.command = request.host, request.command
         # A launcher that gets no answers may take over, even though its requests arrive.
         launcher.heard_at, launcher.heard_number = now - request.silent_s, self._number
-        launcher.can_succeed = request.can_succeed
+        launcher.can_succeed, launcher.is_rank_fixed = request.can_succeed, request.is_rank_fixed
         problem = ""
         if launcher.rank is None and request.rank is not None:
             problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
         elif launcher.rank is None and request.node_count and not self._outcome(request.job_id, now):
             self._assign_spare(launcher, request, now)
+        if now >= max(self._regroup_at, self._claims_until):
+            self._regroup_at = now + REGROUP_S
+            self._regroup(request.job_id, min(request.node_count, GROUPS_KEPT_MAX), now)
         problem = problem if request.is_rank_fixed else ""
         return answer._replace(rank=launcher.rank, grant=launcher.grant, problem=problem)
 
@@ -214,6 +224,42 @@ class NodeList:
                 if not self._awaits_last_copy(request.job_id):
                     self._assign(launcher, rank, None, was_spare=True)
                 return
+
+    def _regroup(self, job_id: str, node_count: int, now: float) -> None:
+        """Move the idle nodes of incomplete replicas, if they can complete one and no spare is about to."""
+        launch = self._launches.latest.get(job_id)
+        if launch is None or not 1 < launch.record.replicas < node_count or self._outcome(job_id, now):
+            return
+        launchers = self._launchers.values()
+        if any(
+            each.rank is None and not each.is_rank_fixed and now - each.heard_at < SILENT_S
+            for each in launchers
+        ):
+            return
+        barred = {rank for each in launchers for rank in each.barred}
+        ranks = [self._state_of(job_id, rank, barred, now) for rank in range(node_count)]
+        members = [launch.members.get(str(index)) for index in range(launch.record.replicas)]
+        moved = moves(ranks, [each.newest_step if each else 0 for each in members])
+        if moved and not self._awaits_last_copy(job_id):
+            for old, new in moved.items():
+                launcher = self._by_rank.pop(old)
+                self._assign(launcher, new, None, was_spare=True)
+                text = f"Moving {launcher.host} from node rank {old} to {new}, to complete a replica"
+                self._outbox.log(text, job_id, level=logging.WARNING)
+
+    def _state_of(self, job_id: str, rank: int, barred: set[int], now: float) -> RankState:
+        launcher, report = self._by_rank.get(rank), self._launches.latest[job_id].nodes.get(rank)
+        if self._is_training(job_id, rank):
+            return RankState.UNAVAILABLE
+        # Also wait after a node has left: a replacement may be starting, or the whole job may be stopping.
+        silent_s = now - (launcher.heard_at if launcher else self._left_at.get(rank, self._began_at))
+        if silent_s >= LAUNCHER_SILENCE_S:
+            return RankState.BARRED if rank in barred else RankState.VACANT
+        # A launcher whose replica was drained or has failed may remain, to host the lighthouse.
+        is_waiting = report is not None and report.running and now - report.reported_at < SILENT_S
+        if launcher is None or silent_s >= SILENT_S or not is_waiting:
+            return RankState.UNAVAILABLE
+        return RankState.PINNED if launcher.is_rank_fixed else RankState.IDLE
 
     def _is_training(self, job_id: str, rank: int) -> bool:
         """Return whether a node's replicas are alive, which they can be while their launcher is stopped."""
@@ -253,10 +299,12 @@ class NodeList:
         launcher.rank, launcher.grant = rank, grant or Incarnation(self._ids.epoch, self._grants)
         self._by_rank[rank], self._counted_at, launcher.was_spare = launcher, -inf, was_spare
 
-    def _remove(self, request: NodeListRequest) -> None:
+    def _remove(self, request: NodeListRequest, now: float) -> None:
         launcher, self._counted_at = self._launchers.pop(request.token, None), -inf
         if launcher is not None and launcher.rank is not None:
             del self._by_rank[launcher.rank]
+            drop_oldest(self._left_at, GROUPS_KEPT_MAX)
+            self._left_at[launcher.rank] = now
             if request.presence is Presence.FAILED and not request.is_rank_fixed:
                 self._has_failure = True
                 for each in self._launchers.values():

@@ -66,13 +66,19 @@ class HostKind(Enum):
     SLOW_STORAGE = "slow down storage"
     HUNG_STORAGE = "hang storage"
     BROKEN_STORAGE = "make storage return errors"
+    SHRINK = "power off a node of a complete replica"
+    SHRINK_BY_KILL = "kill a launcher of a complete replica"
 
 
 STORAGE_KINDS = (HostKind.SLOW_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE)
+SHRINK_KINDS = (HostKind.SHRINK, HostKind.SHRINK_BY_KILL)
+"""The node is never replaced. Only ``shrinking_plan_of`` draws these."""
+SHRINKING_LAYOUTS = {(2, 4): 6, (3, 6): 1, (2, 6): 1}
 HOSTED_SHARE = 0.6
 """The share of multi-node jobs whose lighthouse can move."""
 HOSTED_LAYOUTS = {(2, 2): 6, (3, 3): 4, (1, 2): 1, (2, 4): 1}
-HOST_WEIGHTS = dict.fromkeys(HostKind, 2) | {HostKind.LOSE: 5, HostKind.CUT_WITH_STORAGE: 4}
+HOST_WEIGHTS = {each: 2 for each in HostKind if each not in SHRINK_KINDS}
+HOST_WEIGHTS |= {HostKind.LOSE: 5, HostKind.CUT_WITH_STORAGE: 4}
 HOST_LENGTHS_S = {(0.2, 8.0): 25, (8.0, 14.0): 35, (14.0, 28.0): 35, (28.0, 75.0): 5}
 """Many faults end at about the time of a takeover."""
 
@@ -190,6 +196,33 @@ def fixed_plan_of(seed: int) -> JobPlan:
         faults=tuple(faults),
         settings=JobPlan.settings._replace(standing_lease_s=random.choice([0.0, 5.0, 5.0, 45.0])),
         step_s=random.choice([0.3, 0.6, 1.0]),
+    )
+
+
+def shrinking_plan_of(seed: int) -> JobPlan:
+    """Return a job in which every replica loses a node, so that it can finish only by regrouping."""
+    plan, random = fixed_plan_of(seed), Random(f"shrinking {seed}")
+    ((replicas, nodes),) = random.choices(list(SHRINKING_LAYOUTS), list(SHRINKING_LAYOUTS.values()))
+    spares, step = random.choice([0, 0, 0, 1]), random.randint(4, 8)
+    faults = [
+        Fault(random.choice(SHRINK_KINDS), step, random.uniform(0.0, 4.0), inf, random.getrandbits(32))
+        for _ in range(replicas + spares)
+    ]
+    if random.random() < 0.5:  # at about the time of the regrouping
+        kind = random.choice([HostKind.FREEZE, HostKind.FREEZE_LAUNCHER, HostKind.CUT, HostKind.RESTART])
+        faults.append(Fault(kind, step, random.uniform(10.0, 30.0), random.uniform(1.0, 25.0)))
+    return replace(
+        plan,
+        replicas=replicas,
+        nodes=nodes,
+        workers=1,
+        is_embedded=True,
+        shares_launch_id=True,
+        launches_again=False,
+        script=plan.script._replace(steps=step + 24, stops_early_at=0, start_s=0.5),
+        faults=tuple(faults),
+        start=Start.DIRECTORY,
+        spares=spares,
     )
 
 

@@ -40,6 +40,7 @@ SILENCE_TIMEOUT_S = 2.5
 SILENCE_TIMEOUT_MAX_S = 10.0
 """The silence timeout doubles with each reconnect, up to this limit."""
 _REASONS = {
+    RoundReason.GOES_ON: "the job continues without this replica, which has too few nodes",
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
     RoundReason.SETTLING: "the lighthouse is checking which nodes are alive",
 }
@@ -250,7 +251,7 @@ def describe_wait(waiting: RoundWaiting | None) -> str:
     if waiting is None:
         return "the lighthouse did not answer"
     missing = f"; waiting for {', '.join(waiting.missing)}" if waiting.missing else ""
-    if waiting.reason is RoundReason.GOES_ON:
+    if waiting.reason is RoundReason.GOES_ON and not waiting.need:
         return "the job is full, so this node is a spare"
     reason = _REASONS.get(waiting.reason) or waiting.reason.name.lower().replace("_", " ")
     return f"{reason}: {waiting.have} of {waiting.need}{missing}"

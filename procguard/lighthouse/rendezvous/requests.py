@@ -24,9 +24,11 @@ from procguard.system.text import join_names
 from procguard.wire.messages import Cause, Settings
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
+    NodeOffer,
     NodeReport,
     RoundAssignment,
     RoundFormed,
+    RoundReason,
     RunEnd,
     RunStatus,
     StoreAnswer,
@@ -96,7 +98,19 @@ class RendezvousRequests:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
             self._members.mark_changed(job_id)
         elif name not in run.unanswered:
-            self._outbox.send(peer, run.status(self._ids.epoch, report.serial))
+            status, offer = run.status(self._ids.epoch, report.serial), run.nodes[name].offer
+            if status.waiting.reason is RoundReason.TOO_FEW_NODES and self._has_running_peer(offer):
+                # Like a spare, the node need not time out: ``node_list`` may regroup it after the next loss.
+                status = status._replace(waiting=status.waiting._replace(reason=RoundReason.GOES_ON))
+            self._outbox.send(peer, status)
+
+    def _has_running_peer(self, offer: NodeOffer | None) -> bool:
+        """Return whether another replica of the offer's job has a round that continues."""
+        if offer is None or offer.replica is None:
+            return False
+        rounds = (run.round for run in self.runs.values() if not run.cancel_reason and run.end is RunEnd.OPEN)
+        replicas = (node.offer.replica for each in rounds if each for node in each.nodes[:1])
+        return any(each and each.job_id == offer.replica.job_id for each in replicas)
 
     def store(self, peer: bytes, request: StoreRequest, now: float) -> None:
         """Handle an operation on a round's key-value store.

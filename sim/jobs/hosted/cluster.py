@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from random import Random
+from typing import cast
 
 from procguard.lighthouse.events import Effect, Event, Log
 from sim.jobs.cluster import Cluster
@@ -13,7 +15,7 @@ from sim.jobs.hosted.invariants import HostedInvariants
 from sim.jobs.hosted.launcher import HostedLauncher
 from sim.jobs.hosted.site import Site
 from sim.jobs.launcher import Launcher
-from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind, JobPlan, Kind
+from sim.jobs.plan import SHRINK_KINDS, STORAGE_KINDS, Fault, HostKind, JobPlan, Kind
 from sim.lighthouse import Lighthouse, WatchedCore
 
 _AS_GENERAL_KIND = {
@@ -65,6 +67,9 @@ class HostedCluster(Cluster):
 
     def _apply(self, fault: Fault, launchers: Sequence[Launcher], random: Random) -> None:
         kind = fault.kind
+        if kind in SHRINK_KINDS:
+            self._shrink(fault, cast("Sequence[HostedLauncher]", launchers), random)
+            return
         self.invariants.fault_begins(fault)
         if isinstance(kind, Kind):
             super()._apply(fault, launchers, random)
@@ -86,6 +91,17 @@ class HostedCluster(Cluster):
             if kind is HostKind.CUT_WITH_STORAGE or (kind is HostKind.CUT_ONE_WAY and random.random() < 0.5):
                 how = random.choice([HostKind.HUNG_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE])
                 self._disturb_storage(how, [holder], fault.length_s)
+
+    def _shrink(self, fault: Fault, launchers: Sequence[HostedLauncher], random: Random) -> None:
+        """Lose a node of a replica that has all its nodes, or else a spare."""
+        span = self.plan.nodes // self.plan.replicas
+        ranked = [each for each in launchers if each.has_rank]
+        sizes = Counter(each.node_rank // span for each in ranked)
+        victims = [each for each in ranked if sizes[each.node_rank // span] >= span]
+        if victims := victims or [each for each in launchers if not each.has_rank]:
+            self.invariants.fault_begins(fault._replace(kind=HostKind.LOSE))
+            kind = Kind.KILL_NODE if fault.kind is HostKind.SHRINK else Kind.KILL_LAUNCHER
+            self._kill(fault._replace(kind=kind, length_s=inf), [random.choice(victims)])
 
     def _holder(self, launchers: Sequence[Launcher]) -> Launcher | None:
         return next((each for each in launchers if each.lighthouse is self.lighthouse), None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.wire.diagnosis_messages import SavedState, Vitals
-from procguard.wire.rendezvous_messages import HostedReplica
+from procguard.wire.rendezvous_messages import HostedReplica, RoundReason
 from tests.lighthouse.rendezvous.nodes import RUN, Nodes
 from tests.lighthouse.trainer import JOB
 
@@ -98,6 +98,22 @@ def test_only_one_node_is_evicted_if_each_of_the_two_replicas_has_a_silent_node(
     nodes.silence("y", "rdzv/other:w")
     nodes.advance(100.0)
     assert is_canceled(nodes) != bool(nodes.job("rdzv/other").run.status.called_off)
+
+
+@pytest.mark.parametrize(
+    ("job", "failure", "reason"),
+    [
+        (JOB, "", RoundReason.GOES_ON),
+        (JOB, "crashed", RoundReason.TOO_FEW_NODES),
+        ("another job", "", RoundReason.TOO_FEW_NODES),
+    ],
+)
+def test_a_replica_with_too_few_nodes_may_keep_waiting_while_another_one_runs(job, failure, reason):
+    nodes, name = running_nodes("a"), "rdzv/other:v"
+    nodes.join(name)
+    nodes.request_round(name, replica=HostedReplica(job, "b", 600.0))
+    nodes.report("x", failure=failure)
+    assert nodes.reason(name) is reason
 
 
 def test_a_silent_node_is_kept_if_the_replica_that_continued_without_it_has_failed():

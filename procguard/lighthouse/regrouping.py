@@ -1,0 +1,52 @@
+"""Decides which nodes of incomplete replicas move to other node ranks, to form a complete one. Does no I/O.
+
+A replica that spans several nodes has consecutive node ranks, and trains only if all of them have a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum, auto
+
+
+class RankState(Enum):
+    VACANT = auto()
+    """The rank's node is lost, and another may take its place."""
+    BARRED = auto()
+    """The rank is vacant because the script failed on it."""
+    IDLE = auto()
+    """The node is responsive and wants to train, but its replica is not training."""
+    PINNED = auto()
+    """The node is idle, and has a fixed ``--node-rank``."""
+    UNAVAILABLE = auto()
+    """The node is training, has ended its replica, or has not been absent for long."""
+
+
+def moves(ranks: Sequence[RankState], steps: Sequence[int]) -> dict[int, int]:
+    """Return the new rank by old rank, for the nodes that complete one more replica. It may be empty.
+
+    Args:
+        ranks: the state of each node rank.
+        steps: the last known step of each replica.
+    """
+    span = len(ranks) // len(steps)
+    replicas = [ranks[index * span : (index + 1) * span] for index in range(len(steps))]
+
+    def priority(index: int) -> tuple[int, int, int]:
+        # Pinned nodes can train nowhere else. A node that stays keeps its snapshots in memory.
+        pinned, idle = map(replicas[index].count, (RankState.PINNED, RankState.IDLE))
+        return pinned, steps[index] if pinned or idle else -1, idle
+
+    def find(index: int, state: RankState) -> list[int]:
+        return [index * span + offset for offset, each in enumerate(replicas[index]) if each is state]
+
+    incomplete = [
+        index for index, each in enumerate(replicas) if {RankState.VACANT, RankState.BARRED} & {*each}
+    ]
+    incomplete.sort(key=priority, reverse=True)
+    idle = [rank for index in reversed(incomplete) for rank in find(index, RankState.IDLE)]
+    for index in incomplete:
+        gaps, donors = find(index, RankState.VACANT), [rank for rank in idle if rank // span != index]
+        if len(donors) >= len(gaps) and not {RankState.BARRED, RankState.UNAVAILABLE} & {*replicas[index]}:
+            return dict(zip(donors, gaps, strict=False))
+    return {}
