@@ -187,7 +187,10 @@ class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
     GOES_ON = 0
-    """The current round is still going on. It is full or about to finish, so additional nodes must wait."""
+    """The current round is still going on. It is full or about to finish, so additional nodes must wait.
+
+    If ``need`` is not 0, the run is a replica with too few nodes, and another replica's round is going on.
+    """
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""

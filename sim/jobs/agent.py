@@ -117,7 +117,7 @@ class Agent:
         self.workers: list[Rank] = []
         self.memberships: list[_NodeMembership] = []
         self.departure_file = launcher.file(f"{self.group}.departure")
-        self.link = GroupLink(self.group)
+        self.link, self._is_rank_assigned = GroupLink(self.group), job.is_rank_assigned
         self._machine, self._inbox = GroupMachine(job), Queue()
         self._steps = HangDetector(None, cluster.clock.now)
         self._round = Round(0, 0, 0, (), "", 0)
@@ -210,6 +210,7 @@ class Agent:
             connect_timeout_s=plan.quorum_timeout_s,
             keep_alive_s=KEEP_ALIVE_S,
             replica=HostedReplica("train", self.group, plan.quorum_timeout_s),
+            waits_as_spare=self._is_rank_assigned,
         )
         return LighthouseRendezvous(
             options, WHERE, lambda observer: cast("Any", _NodeMembership(self, observer)), self.connect, {}

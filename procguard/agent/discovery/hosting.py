@@ -354,7 +354,12 @@ class Hosting:
                 return
             self.has_joined, self.job = True, self.job or (record.job if record else "")
         if self.rank is not None and answer.rank != self.rank:
-            self._logs.append(f"Another node has replaced this one as node {self.rank}")
+            self._logs.append(
+                f"Another node has replaced this one as node {self.rank}"
+                if answer.rank is None
+                else f"Moving from node rank {self.rank} to {answer.rank}, to complete a replica that has "
+                "also lost a node"
+            )
             self.rank = self._grant = None
         else:
             # A grant from a replaced node 0 that has no lease must not displace a node of the running job.

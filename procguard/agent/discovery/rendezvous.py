@@ -127,7 +127,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             is_shared=is_shared,
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,
-            waits_as_spare=route.mode is Mode.DIRECTORY,
+            waits_as_spare=route.mode is Mode.DIRECTORY or plan.is_rank_assigned,
             environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
         )
         stack.callback(rendezvous.leave)
