@@ -1,13 +1,14 @@
-"""Checkpoint directories on a file system and in a real MinIO server on loopback."""
+"""Checkpoint directories on a file system, and in MinIO and Azurite servers on loopback."""
 
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
 
-from nemesis.bucket import minio
+from nemesis.bucket import azurite, minio
 
 
 @pytest.fixture(scope="session")
@@ -23,12 +24,32 @@ def minio_process(tmp_path_factory):
         server.kill()
 
 
-@pytest.fixture
-def server(minio_process, monkeypatch):
+@pytest.fixture(scope="session")
+def azurite_process(tmp_path_factory):
+    pytest.importorskip("obstore")
+    if problem := azurite.missing():
+        pytest.skip(problem)
+    with closing(azurite.Azurite(tmp_path_factory.mktemp("azurite"))) as server:
+        server.create_container()
+        yield server
+
+
+def point_at(server, monkeypatch):
     for name in [name for name in os.environ if name.startswith(minio.PROVIDER_PREFIXES)]:
         monkeypatch.delenv(name)
-    for name, value in minio_process.environment.items():
+    for name, value in server.environment.items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
+def azure_url(azurite_process, monkeypatch):
+    point_at(azurite_process, monkeypatch)
+    return f"az://{minio.BUCKET}/{uuid4().hex}/run"
+
+
+@pytest.fixture
+def server(minio_process, monkeypatch):
+    point_at(minio_process, monkeypatch)
     yield minio_process
     if minio_process.process.poll() is not None:
         minio_process.start()
@@ -39,7 +60,14 @@ def url(server):
     return f"s3://{minio.BUCKET}/{uuid4().hex}/run"
 
 
-@pytest.fixture(params=["file system", pytest.param("bucket", marks=pytest.mark.integration)])
+@pytest.fixture(
+    params=[
+        "file system",
+        pytest.param("bucket", marks=pytest.mark.integration),
+        pytest.param("azure", marks=[pytest.mark.integration, pytest.mark.chaos, pytest.mark.long]),
+    ]
+)
 def place(request, tmp_path):
     """A value for ``checkpoint_dir``."""
-    return request.getfixturevalue("url") if request.param == "bucket" else str(tmp_path / "run")
+    fixture = {"bucket": "url", "azure": "azure_url"}.get(request.param)
+    return request.getfixturevalue(fixture) if fixture else str(tmp_path / "run")

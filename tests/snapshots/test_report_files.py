@@ -15,9 +15,11 @@ from procguard.cli.failures import report
 from procguard.errors import UsageError
 from procguard.report import recorder as recorders
 from procguard.report import store
+from procguard.report.journal import described
 from procguard.report.recorder import Recorder
 from procguard.snapshots.inspection import checkpoints_at
 from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.wire.feed_messages import EventKind
 from tests.harness.waiting import until
 
 
@@ -26,7 +28,7 @@ def launch(directory, host="node-1", cause="exited with code 1"):
     recorder.started(0, [host])
     recorder.stepped(1)
     recorder.stepped(5)
-    recorder.failed([host], cause)
+    recorder.ended(described(EventKind.FAILURE, "", [host], cause))
     recorder.explain("", cause, "train.py:7")
     recorder.started(1, [host])
     recorder.stepped(4)
@@ -98,7 +100,7 @@ def test_a_launch_that_never_trains_does_not_write_to_a_directory_that_is_in_use
         until(lambda: store.launch_names(storage_at(tmp_path)), "the first write")
         rejected = Recorder(lambda: str(tmp_path), lambda: True)
         rejected.started(0, ["b"])
-        rejected.failed(["b"], "the directory is in use")
+        rejected.ended(described(EventKind.FAILURE, "", ["b"], "the directory is in use"))
         assert rejected.finish("failed").report == ""
         assert "0 failures" in printed(tmp_path)
 

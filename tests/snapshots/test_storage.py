@@ -93,6 +93,23 @@ def test_one_of_several_racing_writers_publishes_its_own_bytes(place):
     assert len([name for name in storage_at(locate(place)).names() if name.endswith(".dcp")]) == 2
 
 
+def test_two_writers_of_one_snapshot_both_succeed(place):
+    """A trainer and its launcher can write the same files at once. In a bucket, these have several parts."""
+    data, directory = (
+        os.urandom(MIB) * (3 * bucket.PART_BYTES // MIB),
+        CheckpointDirectory(locate(place), JOB),
+    )
+    part = part_of(7, len(data))
+
+    def read(chunk):
+        yield data[:-MIB]
+        time.sleep(0.5)  # parts are sent in the background, and the race needs one that has arrived
+        CheckpointDirectory(locate(place), JOB).stage(part, lambda _: [data])
+        yield data[-MIB:]
+
+    assert directory.write(part, read, 2) and load(place, 7) == data
+
+
 def test_a_writer_that_is_overtaken_just_before_its_commit_publishes_nothing_damaged(place, monkeypatch):
     slow = CheckpointDirectory(locate(place), JOB)
     commit = slow._layout.commit

@@ -33,6 +33,10 @@ _TEMPORARY_STATUS = re.compile(r"HTTP error|status code: (408|429|50[0234])\b")
 _FAILED_REQUEST = re.compile(r"Error performing [A-Z]+ (https?://[^/\s]+)\S* in .*? - (.*)", re.DOTALL)
 
 
+class _Overtaken(OSError):
+    """Azure has discarded the parts of an upload, because another upload to that name has finished."""
+
+
 def require_obstore(url: str) -> None:
     if find_spec("obstore") is None:
         raise UsageError(f"{url!r} requires obstore; install it with: pip install 'procguard[bucket]'")
@@ -133,17 +137,23 @@ class BucketStorage:
 
     @contextmanager
     def upload(self, name: str, size: int, on_progress: Callable[[], None]) -> Iterator[Upload]:
-        """Stream an object of about ``size`` bytes. It appears only if the block raises no exception."""
-        part_bytes, concurrency = part_plan(size)
-        with self._client() as store:
-            from obstore import open_writer
+        """Stream an object of about ``size`` bytes. It appears only if the block raises no exception.
 
-            writer = open_writer(store, name, buffer_size=part_bytes, max_concurrency=concurrency)
-            upload = Upload(writer.write, on_progress)
-            # On an exception, the writer aborts the multipart upload.
-            with writer:
-                yield upload
-                upload.flush()
+        Concurrent uploads to one name must have the same content, because any of them may be kept.
+        """
+        part_bytes, concurrency = part_plan(size)
+        try:
+            with self._client() as store:
+                from obstore import open_writer
+
+                writer = open_writer(store, name, buffer_size=part_bytes, max_concurrency=concurrency)
+                upload = Upload(writer.write, on_progress)
+                # On an exception, the writer aborts the multipart upload.
+                with writer:
+                    yield upload
+                    upload.flush()
+        except _Overtaken:
+            self._request(lambda store: store.head(name))  # raises unless the other writer's object exists
 
     def _list(self, directory: str) -> Any:
         return self._request(lambda store: store.list_with_delimiter(directory or None))
@@ -180,7 +190,9 @@ class BucketStorage:
             elif isinstance(error, ConnectionError) or _TEMPORARY_STATUS.search(text):
                 kind = ConnectionError
             if match := _SERVER_ERROR.search(text):
-                text = f"{match[2].rstrip('.')} ({match[1]})"
+                kind = _Overtaken if match[1] == "InvalidBlockList" else kind
+                message = match[2].partition("\n")[0]  # Azure adds the request's ID and time
+                text = f"{message.rstrip('.')} ({match[1]})"
             elif match := _FAILED_REQUEST.search(text):  # without timings, so that repeats are logged once
                 text = f"{match[1]}: {match[2]}"
             raise kind(text) from None
