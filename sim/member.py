@@ -336,11 +336,13 @@ class SimMembership:
     def record_leave_reason(self, reason: LeaveReason, step: int) -> None:
         self._process.departure.record(reason, step)
 
-    def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
-        self.record_leave_reason(reason, step)
+    def leave(
+        self, step: int, reason: LeaveReason = LeaveReason.UNSTATED, is_main: bool | None = None
+    ) -> None:
+        is_main = self._process.departure.record(reason, step, is_main)[1]
         if self._group is not None:
             self._group.close()
-        self._client.leave(step, LEAVE_TIMEOUT_S, reason)
+        self._client.leave(step, LEAVE_TIMEOUT_S, reason, is_main)
         self._supervisor.close()
         self._client.close()
 

@@ -22,6 +22,8 @@ from procguard.wire.outcome_messages import Departure
 
 INTERRUPTION_SUFFIX = ".interruption"
 """The suffix of the file in which the agent explains why it is sending the trainers a signal."""
+_ROLE_SUFFIXES = {True: ".main", False: ".other"}
+"""Marker files for ``Departure.is_main``. Ranks overwrite each other's departure, but not these files."""
 _STOP_REASONS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -49,8 +51,15 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 
 def read_departure(path: Path) -> Departure | None:
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
+        departure = msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
+        roles = (is_main for is_main, suffix in _ROLE_SUFFIXES.items() if path.with_suffix(suffix).exists())
+        return departure._replace(is_main=next(roles, None))
     return None
+
+
+def _encode(departure: Departure) -> bytes:
+    """Leave out ``is_main``, because the launchers of earlier releases reject a file with more fields."""
+    return msgspec.json.encode(departure[: Departure._fields.index("is_main")])
 
 
 class DepartureFile:
@@ -71,12 +80,18 @@ class DepartureFile:
             return
         self._exit_path = self._path.with_suffix(".exited")
         with suppress(OSError):
-            self._path.unlink(missing_ok=True)
+            for stale in (self._path, *map(self._path.with_suffix, _ROLE_SUFFIXES.values())):
+                stale.unlink(missing_ok=True)
             self.provenance = provenance._replace(exited_attempt=self._exit_path.read_text(encoding="utf-8"))
         atexit.register(self._record_clean_exit, provenance.attempt)
 
-    def record(self, reason: LeaveReason, step: int) -> LeaveReason:
-        """Record why this trainer is leaving, and return the reason that was recorded.
+    def record(
+        self, reason: LeaveReason, step: int, is_main: bool | None = None
+    ) -> tuple[LeaveReason, bool | None]:
+        """Record why this trainer is leaving, and return ``reason`` and ``is_main`` as they were recorded.
+
+        ``is_main`` counts only after training has finished, and only under a launcher, because nothing else
+        would report the main process's exit code.
 
         A trainer cannot tell whether a signal came from its agent or from a scheduler, so the agent writes
         its reason to a file before sending a signal. The agent's reason overrides ``reason`` in two cases:
@@ -88,7 +103,7 @@ class DepartureFile:
         stop is already complete by the second call, so that call ignores the agent's reason.
         """
         if self._path is None or self.provenance is None:
-            return reason
+            return reason, None
         if not self._is_stopping:
             with suppress(OSError, KeyError):
                 signaled = LeaveReason[
@@ -98,14 +113,18 @@ class DepartureFile:
                     signaled if signaled is LeaveReason.FAILED or reason is LeaveReason.FINISHED else reason
                 )
         self._is_stopping = reason in _STOP_REASONS.values()
-        departure = Departure(self.provenance.group, reason, step, self.provenance.attempt)
-        self._write(self._path, msgspec.json.encode(departure))
-        return reason
+        is_main = is_main if reason is LeaveReason.FINISHED else None
+        if is_main is not None:
+            self._write(self._path.with_suffix(_ROLE_SUFFIXES[is_main]), b"")
+        self._write(
+            self._path, _encode(Departure(self.provenance.group, reason, step, self.provenance.attempt))
+        )
+        return reason, is_main
 
     def record_peer_finished(self, step: int) -> None:
         """Tell the launcher that a peer has finished the job. Older lighthouses do not report this event."""
         if self._path is not None:
-            self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
+            self._write(self._path, _encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None
 
     def _record_clean_exit(self, attempt: str) -> None:

@@ -112,7 +112,7 @@ class MemberList:
             return
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
             slot.step = slot.member.step = leave.step
-            self.launches.departed(slot.member, leave.reason)
+            self.launches.departed(slot.member, leave.reason, leave.is_main)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
                 # Trainers of earlier releases interpret a departure without a text as the end of training.
@@ -122,7 +122,7 @@ class MemberList:
             )
         elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
             slot.member.step = max(slot.member.step, leave.step)
-            self.launches.departed(slot.member, leave.reason)
+            self.launches.departed(slot.member, leave.reason, leave.is_main)
             self.mark_changed(slot.member.job_id)
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
 

@@ -25,7 +25,7 @@ class JobOutcome(IntEnum):
     """No replica is running, and the job neither finished nor was stopped."""
 
 
-@optional_fields()
+@optional_fields("is_main")
 class Departure(NamedTuple):
     """Why a replica group left the job, and at which step."""
 
@@ -38,6 +38,8 @@ class Departure(NamedTuple):
     """The group's exit code, or None if it is not known yet."""
     has_returned: bool = False
     """Whether the group has since returned to the job, with new processes."""
+    is_main: bool | None = None
+    """Whether the group has the main process, which saves the model after training. None if unstated."""
 
 
 @optional_fields()
@@ -54,10 +56,10 @@ class OutcomeView(NamedTuple):
     last_loss: Text = ""
     """Describes the job's last loss of committed steps in a rollback."""
     departures: tuple[Departure, ...] = ()
-    """The departures that led to ``outcome``, truncated to the first few."""
+    """The departures that led to ``outcome``, truncated to the first few. The main process's come first."""
 
 
-@optional_fields()
+@optional_fields("is_signaled")
 class GroupReport(NamedTuple):
     """The status of one replica group, as reported by a launcher."""
 
@@ -69,6 +71,8 @@ class GroupReport(NamedTuple):
     """Relayed from the trainer, in case the trainer's own message did not reach the lighthouse."""
     exit_code: UInt63 | None = None
     """The group's exit code, or None while the group is running or may be restarted."""
+    is_signaled: bool = False
+    """Whether the launcher has received a stop signal, or has forwarded a signal to the group."""
 
 
 @optional_fields()

@@ -5,9 +5,11 @@ apart from the step in progress, and only if a part of the replica was absent fo
 reports every rollback of more than one step, unless the lighthouse and all launchers that saw the newest step
 have exited.
 
-``true-exit``: every launcher exits, with 0 only if training finished and with 143 after a requested stop.
-Once a replica has finished and exited successfully, the launchers exit with 0, and no other replica commits a
-step or replaces the final checkpoint. Processes that cannot know that the job has finished are exempt:
+``true-exit``: every launcher exits, with 0 only if training finished and the main process has exited
+successfully, and with 143 only after a requested stop. Once the main process's replica has succeeded, the
+launchers exit with 0. Once any replica has, no other replica commits a step or replaces the final checkpoint.
+If the script does not call ``shutdown()``, every replica counts as the main one. Processes that cannot know
+that the job has finished are exempt:
 
 - A launcher may exit with an error if the result never reached it and no process that knows it is left.
 - A quorum may train if it formed before the running lighthouse learned the result: the finisher was cut off,
@@ -58,6 +60,10 @@ class Attempt:
         return len(self.ranks) == self.ranks[0].plan.ranks and all(rank.is_alive for rank in self.ranks)
 
     @property
+    def is_main(self) -> bool:
+        return any(rank.has_completed and rank.is_main is not False for rank in self.ranks)
+
+    @property
     def has_succeeded(self) -> bool:
         succeeded = [rank.has_completed and _exit_code(rank) == DONE for rank in self.ranks]
         return sum(succeeded) == self.ranks[0].plan.ranks
@@ -86,13 +92,15 @@ class JobInvariants:
         self._must_finish = must_finish
         self._attempts: dict[str, Attempt] = {}
         self._step = self._completed_step = self._quorum_id = 0
-        self._succeeded_at = inf
+        self._succeeded_at = self._main_succeeded_at = inf
         self._is_ending = self._has_job_stopped = self._was_stop_requested = False
         self._unreported = ""
         self._warned: set[str] = set()
         self._witnesses: set[Node] = set()
         """The launchers whose replicas committed the newest step."""
         self._informed: dict[Node, float] = {}
+        """When each launcher learned that the main process has succeeded."""
+        self._finished_at: dict[Node, float] = {}
         self._was_delivered = self._has_forked = False
         self.lighthouse_exits()
 
@@ -123,7 +131,9 @@ class JobInvariants:
 
     def agent_exits(self, agent: Agent, code: int) -> None:
         if code == DONE and any(rank.has_completed for rank in agent.workers):
-            self._informed.setdefault(agent.launcher, self._clock.now)
+            self._finished_at.setdefault(agent.launcher, self._clock.now)
+            if self._attempts[agent.workers[0].attempt].is_main:
+                self._informed.setdefault(agent.launcher, self._clock.now)
 
     def launcher_answered(self, launcher: Launcher, epoch: int) -> None:
         """Record that the lighthouse with this epoch has answered a launcher's report."""
@@ -132,6 +142,8 @@ class JobInvariants:
         self._was_delivered = self._was_delivered or delivers
         if core is None or core.epoch != epoch:
             return
+        if now > self._finished_at.get(launcher, inf) + TURN_S / 2:
+            self._lighthouse_knew_at = min(self._lighthouse_knew_at, now)
         if delivers:
             self._success_known_at = min(self._success_known_at, now)
             self._lighthouse_knew_at = min(self._lighthouse_knew_at, now)
@@ -241,6 +253,8 @@ class JobInvariants:
         attempt = self._attempts.get(rank.attempt)
         if attempt is not None and attempt.has_succeeded:
             self._succeeded_at, self._is_ending = min(self._succeeded_at, self._clock.now), True
+            if attempt.is_main:
+                self._main_succeeded_at = min(self._main_succeeded_at, self._clock.now)
         elif cause.signal:
             self.terminates(rank, str(cause))
 
@@ -252,9 +266,11 @@ class JobInvariants:
                 self._report("true-exit", f"{text} after SIGTERM")
         elif code == DONE and not self._completed_step:
             self._report("true-exit", f"{text}, but training has only reached step {self._step}")
+        elif code == DONE and self._cluster.plan.script.calls_shutdown and self._main_succeeded_at == inf:
+            self._report("true-exit", f"{text}, but the main process has not exited successfully")
         elif launcher in self._informed and not self._was_delivered and self._others_depend_on(launcher):
             self._report("true-exit", f"{text} before the lighthouse has learned that the job has finished")
-        elif code != DONE and self._succeeded_at < inf and self._can_know(launcher):
+        elif code != DONE and self._main_succeeded_at < inf and self._can_know(launcher):
             self._report("true-exit", f"{text}, but the job has finished")
         elif code != STOPPED and self._has_job_stopped and not self._completed_step:
             self._report("true-exit", f"{text}, but the job was stopped on request")

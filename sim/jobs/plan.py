@@ -66,6 +66,8 @@ class HostKind(Enum):
     SLOW_STORAGE = "slow down storage"
     HUNG_STORAGE = "hang storage"
     BROKEN_STORAGE = "make storage return errors"
+    PREEMPT = "send SIGTERM to the holder's launcher"
+    PREEMPT_OTHER = "send SIGTERM to the launcher of another node that trains"
 
 
 STORAGE_KINDS = (HostKind.SLOW_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE)
@@ -73,6 +75,7 @@ HOSTED_SHARE = 0.6
 """The share of multi-node jobs whose lighthouse can move."""
 HOSTED_LAYOUTS = {(2, 2): 6, (3, 3): 4, (1, 2): 1, (2, 4): 1}
 HOST_WEIGHTS = dict.fromkeys(HostKind, 2) | {HostKind.LOSE: 5, HostKind.CUT_WITH_STORAGE: 4}
+HOST_WEIGHTS |= {HostKind.PREEMPT: 0, HostKind.PREEMPT_OTHER: 0}  # random jobs may have no node to spare
 HOST_LENGTHS_S = {(0.2, 8.0): 25, (8.0, 14.0): 35, (14.0, 28.0): 35, (28.0, 75.0): 5}
 """Many faults end at about the time of a takeover."""
 

@@ -8,6 +8,7 @@ from typing import Any, Protocol, cast
 
 from procguard.client.departure import DepartureFile
 from procguard.client.step.replica import Replica
+from procguard.client.writer_election import WriterElection
 from procguard.exit_codes import code_for
 from procguard.wire.messages import Cause, CauseKind, Provenance
 from sim.jobs.stage import Checkpoint, Node
@@ -33,6 +34,7 @@ class Rank(TrainerProcess):
         attempt: equal on all ranks that were started together.
         has_completed: its training loop ended without a requested stop.
         has_stopped: its training loop ended on request.
+        is_main: it saves the model after ``shutdown()``. None until then.
         exit_cause: how it exited.
     """
 
@@ -42,6 +44,7 @@ class Rank(TrainerProcess):
         self.attempt, self._provenance = provenance.attempt, provenance
         self.started_at = self.step_began_at = cluster.clock.now
         self.has_completed = self.has_stopped = self._handles_signals = False
+        self.is_main: bool | None = None
         self.exit_cause: Cause | None = None
         self._script = cluster.plan.script
         machine, random = Machine(cluster.clock, agent.launcher.path), Random(cluster.random.random())
@@ -91,12 +94,19 @@ class Rank(TrainerProcess):
             self.task.sleep(script.save_s)
             self._save_checkpoint(replica)
         if script.calls_shutdown or self.has_stopped:
+            self.is_main = replica._leaves_as_main = self._is_main_process(replica)
             replica.shutdown()
             self._handles_signals = False
         self.task.sleep(script.exit_s * self.random.uniform(0.2, 1.0))
         self.departure._record_clean_exit(self.attempt)
         self.pg.has_left = True
         self._exit(0 if self.has_completed else script.stopped_exit_code)
+
+    def _is_main_process(self, replica: Replica) -> bool:
+        """Follow ``TrainingManager.is_main_process``."""
+        if self.group_rank or not replica.steps_begun():
+            return not self.group_rank and self.name == "0"
+        return WriterElection(cast("Any", replica)).is_first_alive()
 
     def _loop(self, replica: Replica) -> bool:
         """Train, and return whether training is complete."""

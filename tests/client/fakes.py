@@ -359,7 +359,7 @@ class FakeMembership:
     def update_vitals(self, compute_us, nonfinite_steps):
         self.vitals = compute_us, nonfinite_steps
 
-    def leave(self, step: int, reason=None) -> None:
+    def leave(self, step: int, reason=None, is_main=None) -> None:
         self.leave_reason = reason
         with self._changed:
             self.left_at = step

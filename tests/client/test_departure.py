@@ -7,6 +7,7 @@ stop a trainer, it records a leave reason of its own.
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 
 import pytest
@@ -56,11 +57,26 @@ def test_the_agents_leave_reason_overrides_the_trainers(tmp_path, agent_reason, 
     """Special case: if the agent recorded ``STOPPED`` and the trainer ``JOB_STOPPED``, the latter is kept."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
     GroupLink(departure_file=tmp_path / "0.departure").set_stop_reason(agent_reason)
-    assert departure_file.record(trainer_reason, 5) is read_departure(path).reason is expected
+    assert departure_file.record(trainer_reason, 5)[0] is read_departure(path).reason is expected
 
 
 def test_a_stop_that_the_trainer_already_recorded_is_not_overridden_by_the_agents_later_reason(tmp_path):
     departure_file = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
     departure_file.record(LeaveReason.STOPPED, 5)
     GroupLink(departure_file=tmp_path / "0.departure").set_stop_reason(LeaveReason.FAILED)
-    assert departure_file.record(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED
+    assert departure_file.record(LeaveReason.STOPPED, 5)[0] is LeaveReason.STOPPED
+
+
+def test_a_group_is_the_main_one_if_any_of_its_ranks_is_until_it_restarts(tmp_path):
+    path = tmp_path / "0.departure"
+    main, other = (DepartureFile(path, Provenance("launch", "0")) for _ in range(2))
+    main.record(LeaveReason.FINISHED, 5, True)
+    other.record(LeaveReason.FINISHED, 5, False)
+    assert read_departure(path).is_main is True
+    assert len(json.loads(path.read_text())) == 6, "launchers of earlier releases reject more fields"
+    DepartureFile(path, Provenance("launch", "0")).record(LeaveReason.FINISHED, 5, False)
+    assert read_departure(path).is_main is False
+
+
+def test_a_trainer_without_a_launcher_to_report_its_exit_code_does_not_claim_to_be_the_main_process():
+    assert DepartureFile(None, None).record(LeaveReason.FINISHED, 5, True) == (LeaveReason.FINISHED, None)

@@ -236,11 +236,17 @@ class Scenario:
         trainer = self.trainer(who)
         self.send(trainer.trainer_peer, QuorumRequest(trainer.token, 600.0, participant(trainer)))
 
-    def leave(self, who: str | Trainer, step: int = 0, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
+    def leave(
+        self,
+        who: str | Trainer,
+        step: int = 0,
+        reason: LeaveReason = LeaveReason.UNSTATED,
+        is_main: bool | None = None,
+    ) -> None:
         trainer = self.trainer(who)
         trainer.sends_heartbeats = False
         assert trainer.incarnation is not None
-        self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step, reason))
+        self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step, reason, is_main))
 
     def kill(self, *trainers: str | Trainer, cause: Cause = KILLED) -> None:
         """Simulate process exits. The listeners send the exit reports in one batch."""

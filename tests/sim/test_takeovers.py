@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from sim.jobs.hosted.invariants import HostedInvariants, Limitation
-from sim.jobs.plan import Fault, HostKind, JobPlan, Script, Start, plan_of
+from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, plan_of
 from sim.jobs.run import run_job
 
 
@@ -104,6 +104,40 @@ def test_the_invariants_hold_without_tolerating_a_known_limitation(known, monkey
     monkeypatch.setattr(HostedInvariants, "tolerated", HostedInvariants.tolerated - {known})
     if violations := run_job(plan).violations:
         pytest.fail(str(violations[0]))
+
+
+PREEMPTIBLE = Script(steps=40, save_every=3, start_s=8.0, stop_scope="group", stopped_exit_code=143)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [0.0, 5.0], ids=["at once", "while the spare starts"])
+def test_a_spare_finishes_the_job_after_all_other_nodes_were_preempted(delay_s):
+    faults = Fault(HostKind.PREEMPT_OTHER, 16), Fault(HostKind.PREEMPT, 16, delay_s)
+    trace = trace_of(Start.DIRECTORY, *faults, spares=1, script=PREEMPTIBLE)
+    assert re.findall(r"EXITS with (\d+)", trace) == ["143", "143", "0"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [HostKind.PREEMPT, HostKind.PREEMPT_OTHER])
+def test_a_spare_replaces_a_preempted_node_of_the_only_replica(kind):
+    trace = trace_of(Start.DIRECTORY, Fault(kind, 16), replicas=1, spares=1, script=PREEMPTIBLE)
+    assert re.findall(r"EXITS with (\d+)", trace) == ["143", "0", "0"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Kind.SIGNAL, Kind.STOP_JOB])
+def test_stopping_the_whole_job_also_ends_its_spare(kind):
+    trace = trace_of(Start.DIRECTORY, Fault(kind, 16), spares=1, script=PREEMPTIBLE)
+    assert re.findall(r"EXITS with (\d+)", trace) == ["143"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "codes"), [(HostKind.LOSE, ["1"] * 2), (HostKind.FREEZE, ["0"] * 3)])
+def test_the_other_node_and_the_spare_wait_for_the_result_of_the_main_process(kind, codes):
+    """The holder has the main process, and is hit while that saves the model."""
+    fault = Fault(kind, step=8, delay_s=3.0, length_s=40.0)
+    trace = trace_of(Start.DIRECTORY, fault, spares=1, script=Script(steps=8, exit_s=30.0))
+    assert re.findall(r"EXITS with (\d+)", trace) == codes
 
 
 def test_a_spare_takes_the_rank_of_a_lost_holder():

@@ -49,6 +49,7 @@ from procguard.wire.messages import (
     Welcome,
 )
 from procguard.wire.node_list_messages import NodeListAnswer
+from procguard.wire.outcome_messages import Departure, GroupReport
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
 from procguard.wire.snapshot_messages import (
@@ -495,7 +496,9 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         RunStatus: {"cancel_cause": None},
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
-        wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
+        wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},
+        Departure: {"is_main": None},
+        GroupReport: {"is_signaled": False},
         wire.Obituary: {"step": 0},
         wire.Directive: {"loss": "", "observers": ()},
         wire.StepReport: {

@@ -21,7 +21,7 @@ from procguard.agent.discovery.replicas import finished_outcome, has_finished, s
 from procguard.agent.group.loop import handled_signals
 from procguard.agent.node.group_thread import group_variables
 from procguard.agent.node.loop import NodeLoop, Reporter
-from procguard.agent.node.machine import presence_after, spare_exit_code, unsaved_warning
+from procguard.agent.node.machine import is_spare_released, presence_after, spare_exit_code, unsaved_warning
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.safe_packages import preloaded
 from procguard.agent.workers.standby import Standby
@@ -29,6 +29,7 @@ from procguard.env import Address, TrainerSettings
 from procguard.errors import ConfigError, SignalException
 from procguard.exit_codes import DO_NOT_RETRY, DONE
 from procguard.lighthouse.node_list import CLAIMS_S
+from procguard.lighthouse.outcome.record import deciders, has_succeeded
 from procguard.process.stop_signals import stop_signals
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.console.wording import counted
@@ -48,8 +49,8 @@ LINGER_S = 2.0
 Pause = Callable[[float], None]
 
 
-class _ArrivedLate(Exception):
-    """The launch finished while this node was joining it."""
+class _JoinAgain(Exception):
+    """The launch finished while this node was joining it, or all its nodes but the spares were stopped."""
 
 
 def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
@@ -61,8 +62,8 @@ def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
             with _interruptible(plan) as pause:
                 outcome = finished_outcome(plan, pause) if plan.is_named_launch else None
             if outcome is not None:
-                return _exit_late(outcome, console)
-            with closing(start_hosting(plan, console)) as hosting, suppress(_ArrivedLate):
+                return _exit_late(plan, outcome, console)
+            with closing(start_hosting(plan, console)) as hosting, suppress(_JoinAgain):
                 code = _run_with_rank(plan, console, hosting)
                 console.finish_report(code)
                 hosting.close(presence_after(code), LINGER_S if plan.max_nodes > 1 else 0.0)
@@ -86,13 +87,14 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
     def pause_unless_late(seconds: float) -> None:
         answer = None if hosting.state.has_joined else hosting.state.answer
         if plan.is_named_launch and answer is not None and has_finished(answer.outcome):
-            raise _ArrivedLate
+            raise _JoinAgain
         pause(seconds)
 
     while True:
         with ExitStack() as stack:
             standbys: list[Standby] = []
-            with _interruptible(plan) as pause:
+            ignored: set[int] = set()
+            with _interruptible(plan, ignored.add) as pause:
                 address, name = hosting.wait_until_joined(pause_unless_late), hosting.state.job
                 console.recorder = hosting.recorder
                 _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
@@ -104,7 +106,7 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
                 console.has_left = False
             if rank is None:
                 assert hosting.state.outcome is not None
-                return _exit_as_spare(hosting.state.outcome, console)
+                return _exit_as_spare(plan, hosting.state.outcome, console, was_signaled=bool(ignored))
             ranked = replace(plan, node_rank=rank, is_rank_assigned=plan.node_rank is None)
             if (code := _run_groups(ranked, console, address, hosting, standbys)) is not None:
                 return code
@@ -116,7 +118,7 @@ def _wait_for_rank(hosting: HostingThread, pause: Pause, on_spare: Callable[[], 
     has_logged = False
     while (rank := state.rank) is None:
         hosting.check()
-        if state.has_job_exited(time.monotonic()):
+        if is_spare_released(state, time.monotonic()):
             return None
         is_full = state.answer is not None and state.answer.ranked >= hosting.node_count
         if not has_logged and (is_full or time.monotonic() > log_at):
@@ -151,17 +153,25 @@ def _run_groups(
         return NodeLoop(plan, console, address, stack, standbys).run(reporter, hosting)
 
 
-def _exit_late(outcome: OutcomeView, console: LaunchConsole) -> int:
-    if groups := [each.group for each in outcome.departures if each.exit_code != DONE]:
-        _log.warning("%s", unsaved_warning(groups).text)
+def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:
+    is_in_doubt = any(each.exit_code != DONE and not each.is_main for each in deciders(outcome.departures))
+    if is_in_doubt or not has_succeeded(outcome.departures):
+        _log.warning("%s", unsaved_warning(outcome, is_named_launch=True).text)
         return DO_NOT_RETRY
-    return _exit_as_spare(outcome, console)
+    return _exit_as_spare(plan, outcome, console)
 
 
-def _exit_as_spare(outcome: OutcomeView, console: LaunchConsole) -> int:
+def _exit_as_spare(
+    plan: JobPlan, outcome: OutcomeView, console: LaunchConsole, *, was_signaled: bool = False
+) -> int:
+    if (code := spare_exit_code(outcome, was_signaled=was_signaled)) is None:
+        _log.warning("The other nodes were stopped at step %d, so this spare resumes the job", outcome.step)
+        raise _JoinAgain
     console.open(f"The job has {outcome.outcome.name.lower()} at step {outcome.step}")
     console.step, console.is_stopped = outcome.step, outcome.outcome is JobOutcome.STOPPED
-    return spare_exit_code(outcome)
+    if code != DONE and outcome.outcome is JobOutcome.FINISHED:
+        _log.warning("%s", unsaved_warning(outcome, is_named_launch=plan.is_named_launch).text)
+    return code
 
 
 def _print_first_line(plan: JobPlan, console: LaunchConsole, address: Address, *, is_serving: bool) -> None:
@@ -177,7 +187,9 @@ def _print_first_line(plan: JobPlan, console: LaunchConsole, address: Address, *
 
 
 @contextmanager
-def _interruptible(plan: JobPlan) -> Iterator[Pause]:
+def _interruptible(
+    plan: JobPlan, on_forwarded: Callable[[int], None] = lambda number: None
+) -> Iterator[Pause]:
     """Yield a ``sleep`` function that raises ``SignalException`` on a stop signal."""
     stops, forwarded = handled_signals(plan)
     signals: Queue[int] = Queue()
@@ -186,6 +198,7 @@ def _interruptible(plan: JobPlan) -> Iterator[Pause]:
         with suppress(Empty):
             if (number := signals.get(timeout=seconds)) not in forwarded:
                 raise SignalException(f"received {signal_name(number)}", number)
+            on_forwarded(number)
 
     with stop_signals(signals.put, stops | forwarded):
         yield pause

@@ -181,6 +181,7 @@ class NodeLoop:
     def _handle_signal(self, number: int) -> None:
         threads = [self._threads[name] for name in self._running]
         if number in self._forwarded_signals:
+            self._machine.has_forwarded_signal = True
             for thread in threads:
                 thread.forward(number)
             return

@@ -19,6 +19,7 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
+from procguard.agent.discovery.hosting import Hosting
 from procguard.agent.group.restarts import RestartBudget
 from procguard.agent.plan import JobPlan
 from procguard.exit_codes import (
@@ -31,8 +32,16 @@ from procguard.exit_codes import (
     UNFIT_NODE,
     USAGE,
 )
+from procguard.lighthouse.outcome.launch import MAIN_SILENCE_S
 from procguard.lighthouse.outcome.launchers import is_idle_restart
-from procguard.lighthouse.outcome.record import STOPS, JobRecord
+from procguard.lighthouse.outcome.record import (
+    STOPS,
+    JobRecord,
+    awaits_main,
+    deciders,
+    has_succeeded,
+    is_whole_job_stopped,
+)
 from procguard.report.console.events import Log, Topic
 from procguard.report.console.wording import counted
 from procguard.system.deadlines import SuspensionDetector
@@ -117,8 +126,8 @@ class _Group:
     exit_text: str = ""
     was_stopped: bool = False
     kill_at: float = inf
-    finished_step: int | None = None
-    """The step at which the group completed training, until it exits successfully."""
+    finish: Departure | None = None
+    """The departure with which the group completed training, until it exits successfully."""
 
 
 class NodeMachine:
@@ -141,13 +150,15 @@ class NodeMachine:
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
         self._has_logged_unjoined = self._prepared_nothing = False
+        self.has_forwarded_signal = False
+        """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
         self.forbids_restarts = False
         """Whether the agents are forbidden to restart failed workers, because the job has ended.
 
-        If training has finished, restarts are allowed until a replica exits successfully.
+        If training has finished, restarts are allowed until the main process exits successfully.
         """
 
     def observe(self, name: str, status: AgentStatus) -> None:
@@ -158,14 +169,14 @@ class NodeMachine:
             if status.step is not None:
                 group.budget.record_progress()
             if status.departure is not None and status.departure.reason is LeaveReason.FINISHED:
-                group.finished_step = status.departure.step
+                group.finish = status.departure
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
         """Call this after passing the agent's last status to ``observe``."""
         group = self._groups[name]
         group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
         group.exit_code, group.exit_text = exit_code, text
-        group.finished_step = None if exit_code == DONE else group.finished_step
+        group.finish = None if exit_code == DONE else group.finish
         self._serial += 1
 
     def signaled(self, number: int) -> None:
@@ -184,7 +195,8 @@ class NodeMachine:
 
     def inherit(self, outcome: OutcomeView) -> None:
         """Adopt the final outcome that an exited lighthouse has left behind, to report it to the next one."""
-        if outcome.is_final and (known := self._last_known) is not None:
+        is_older = awaits_main(outcome) and has_succeeded(self.outcome.departures)
+        if outcome.is_final and not is_older and (known := self._last_known) is not None:
             self._last_known = known._replace(record=outcome)
 
     def report(self) -> LaunchReport:
@@ -219,8 +231,8 @@ class NodeMachine:
         status = self._current_status(now)
         view = status.record if status else None
         if view is not None:
-            has_succeeded = any(each.exit_code == DONE for each in view.departures)
-            self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
+            has_finished = view.outcome is JobOutcome.FINISHED
+            self.forbids_restarts = has_succeeded(view.departures) if has_finished else view.is_final
             if view.lost_steps > self._lost_steps_logged:
                 steps = counted(view.lost_steps - self._lost_steps_logged, "step")
                 yield Log(f"The job lost {steps}: it {view.last_loss}")
@@ -286,7 +298,8 @@ class NodeMachine:
             record.report(group)
         view = record.view(is_running=any(group.exit_code is None for group in groups))
         obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
-        return LaunchStatus(0, self._serial, view, obsolete)
+        may_hear = self._plan.max_nodes > 1 and now - self._received_at < self._plan.quorum_timeout_s
+        return LaunchStatus(0, self._serial, view, obsolete, may_hear and awaits_main(view))
 
     def _step_group(
         self, name: str, group: _Group, status: LaunchStatus | None, now: float
@@ -353,9 +366,9 @@ class NodeMachine:
     def _report(self, name: str, group: _Group) -> GroupReport:
         status, has_ended = group.status, group.state in (_State.DONE, _State.ON_HOLD) and group.starts > 0
         is_restart = status.attempt > 1 or group.starts > 1
-        return GroupReport(
-            name, is_restart, status.step, status.departure, group.exit_code if has_ended else None
-        )
+        exit_code = group.exit_code if has_ended else None
+        is_signaled = self._signal is not None or self.has_forwarded_signal
+        return GroupReport(name, is_restart, status.step, status.departure, exit_code, is_signaled)
 
     def _is_awaiting_ack(self, view: OutcomeView | None, now: float) -> bool:
         """Whether to delay exiting until the lighthouse acknowledges this node's final report.
@@ -382,9 +395,8 @@ class NodeMachine:
             (group.exit_code for group in groups if group.exit_code and not group.was_stopped), None
         )
         if view.outcome is JobOutcome.FINISHED:
-            exit_codes = {each.exit_code for each in view.departures}
-            if DONE in exit_codes or (None in exit_codes and not status.epoch):
-                return FAILED if self._failed_writer(view) else DONE
+            if has_succeeded(view.departures) or (not status.epoch and _may_assume_success(view)):
+                return DONE
             return None if status.other_groups_running else failure or FAILED
         if view.is_final:
             return STOPPED
@@ -398,10 +410,20 @@ class NodeMachine:
             return STOPPED
         return FAILED if status.epoch or self._plan.max_nodes == 1 else LOST_PEERS
 
-    def _failed_writer(self, view: OutcomeView) -> str:
-        """With ``--auto-prepare``, only the first replica saves the script's results."""
-        first = min(view.departures, key=lambda each: each.group, default=None)
-        return first.group if self._plan.auto_prepare and first and first.exit_code else ""
+    def _unsaved_groups(self, view: OutcomeView) -> list[str]:
+        """Return this node's groups that failed after training, if the outcome names no main process.
+
+        Trainers or lighthouses of earlier releases do not name it. A named launch then suspects any group.
+        """
+        if any(each.is_main for each in view.departures):
+            return []
+        finishes = [group.finish for group in self._groups.values() if group.finish]
+        return [
+            each.group
+            for each in finishes
+            if each.step >= view.step
+            and (self._plan.is_named_launch if each.is_main is None else each.is_main)
+        ]
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
         view = view or self.outcome
@@ -410,17 +432,14 @@ class NodeMachine:
             code = USAGE
         elif view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
-            if (writer := self._failed_writer(view)) and self._signal is None:
-                yield Log(
-                    f"Training finished at step {view.step}, but replica {writer}, which saves the results, "
-                    "failed afterward. Run the command again to save them from the last checkpoint",
-                    Topic.RESULT,
-                )
+            is_named = self._plan.is_named_launch
+            if code == DONE and (unsaved := self._unsaved_groups(view)):
+                yield unsaved_warning(view, unsaved, is_named_launch=is_named)
+                code = DO_NOT_RETRY if is_named else FAILED
             elif code != DONE and self._signal is None:
-                yield Log(
-                    f"Training finished at step {view.step}, but no replica exited successfully afterward",
-                    Topic.RESULT,
-                )
+                yield unsaved_warning(view, is_named_launch=is_named)
+                if is_named and any(each.exit_code == DONE for each in view.departures):
+                    code = DO_NOT_RETRY  # a replacement for this node would only arrive late
             elif failed and self._signal is None:
                 yield Log(
                     f"The job finished, but {failed} of the replicas on this node failed or were stopped",
@@ -431,31 +450,42 @@ class NodeMachine:
             yield Log(f"The job {how} at step {view.step}, before it finished", Topic.DETAIL)
         if lost := view.lost_steps - self._lost_steps_at_start:
             yield Log(f"The job lost {counted(lost, 'step')} in total", Topic.RESULT)
-        unsaved = [
-            name
-            for name, group in self._groups.items()
-            if group.finished_step is not None and group.finished_step >= view.step
-        ]
-        if self._plan.is_named_launch and code == DONE and unsaved:  # another replica's success is no excuse
-            yield unsaved_warning(unsaved)
-            code = DO_NOT_RETRY
         yield Exit(code, has_left)
 
 
-def unsaved_warning(groups: Sequence[str]) -> Log:
-    """The node then exits with ``DO_NOT_RETRY``, so that a scheduler does not count the job as complete."""
+def unsaved_warning(view: OutcomeView, groups: Sequence[str] = (), *, is_named_launch: bool) -> Log:
+    """Explain why a job that has finished training fails, and how to get its model."""
+    names = ", ".join(groups or [each.group for each in deciders(view.departures) if each.exit_code != DONE])
+    culprit = f"replica {names}" if names else "the main process"
+    how = " with a new PROCGUARD_LAUNCH_ID" * is_named_launch
     return Log(
-        f"Training finished, but replica {', '.join(groups)} did not exit successfully afterward, so the "
-        "final model may not be saved. Run the job again with a new PROCGUARD_LAUNCH_ID to resume from its "
-        "checkpoint"
+        f"Training finished at step {view.step}, but {culprit} did not exit successfully afterward, so the "
+        f"final model may not be saved. Run the command again{how} to save it from the last checkpoint",
+        Topic.RESULT,
     )
 
 
-def spare_exit_code(outcome: OutcomeView) -> int:
-    """Return the exit code of a node that had no rank when the job ended."""
+def _may_assume_success(view: OutcomeView) -> bool:
+    """Return whether a node that gets no more news counts a finisher that was still running as successful."""
+    return any(each.exit_code is None and not each.is_main for each in deciders(view.departures))
+
+
+def is_spare_released(state: Hosting, now: float) -> bool:
+    """Return whether a spare can stop waiting. The main process's result may only come after a takeover."""
+    is_pending = state.outcome is not None and awaits_main(state.outcome)
+    return state.has_job_exited(now - MAIN_SILENCE_S if is_pending else now)
+
+
+def spare_exit_code(outcome: OutcomeView, *, was_signaled: bool = False) -> int | None:
+    """Return the exit code of a node that had no rank when the job ended, or None if it resumes the job.
+
+    It resumes a job whose nodes were stopped one by one, unless it has been signaled too.
+    """
     if outcome.outcome is JobOutcome.FINISHED:
-        return DONE if any(each.exit_code in (None, DONE) for each in outcome.departures) else FAILED
-    return STOPPED if outcome.outcome is JobOutcome.STOPPED else FAILED
+        return DONE if has_succeeded(outcome.departures) or _may_assume_success(outcome) else FAILED
+    if outcome.outcome is JobOutcome.STOPPED:
+        return STOPPED if was_signaled or is_whole_job_stopped(outcome) else None
+    return FAILED
 
 
 def presence_after(exit_code: int) -> Presence:

@@ -249,7 +249,13 @@ class LighthouseClient:
                 )
             return requests.group_address
 
-    def leave(self, step: int, timeout_s: float, reason: LeaveReason = LeaveReason.UNSTATED) -> bool:
+    def leave(
+        self,
+        step: int,
+        timeout_s: float,
+        reason: LeaveReason = LeaveReason.UNSTATED,
+        is_main: bool | None = None,
+    ) -> bool:
         """Leave the job, and return whether the lighthouse acknowledged that in time.
 
         This interrupts a blocking call in another thread. Only ``close`` may be called afterward.
@@ -257,7 +263,7 @@ class LighthouseClient:
         self._leaving = True
         self._wakeup.wake()
         with self._lock:
-            return self._run_request(self._requests.leave(step, self._clock(), reason), timeout_s)
+            return self._run_request(self._requests.leave(step, self._clock(), reason, is_main), timeout_s)
 
     def close(self) -> None:
         with self._lock:

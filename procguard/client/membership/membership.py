@@ -305,13 +305,15 @@ class Membership:
     def record_leave_reason(self, reason: LeaveReason, step: int) -> None:
         self._departure.record(reason, step)
 
-    def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
+    def leave(
+        self, step: int, reason: LeaveReason = LeaveReason.UNSTATED, is_main: bool | None = None
+    ) -> None:
         """Leave gracefully and close everything. Pending and later ``quorum`` calls raise."""
         _memberships.discard(self)
-        reason = self._departure.record(reason, step)
+        reason, is_main = self._departure.record(reason, step, is_main)
         if self._group is not None:
             self._group.close()
-        if not self._client.leave(step, LEAVE_TIMEOUT_S, reason):
+        if not self._client.leave(step, LEAVE_TIMEOUT_S, reason, is_main):
             _log.warning("The lighthouse did not acknowledge the departure of %s", self.replica_id)
         _log.info("Replica %s is leaving at step %d; stopping its listener", self.replica_id, step)
         self._supervisor.close()

@@ -216,7 +216,9 @@ class Requests:
         if self.pending is RequestKind.QUORUM:
             self._expires_at += seconds
 
-    def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
+    def leave(
+        self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED, is_main: bool | None = None
+    ) -> tuple[Effect, ...]:
         """Notify the lighthouse that this replica is leaving.
 
         A replica that was already evicted sends the message only if it has a ``reason`` to report.
@@ -225,7 +227,7 @@ class Requests:
             self.clear_pending()
             return ()
         self.pending = RequestKind.LEAVE
-        self._leave = Leave(self.hello.token, self.welcome.incarnation, step, reason)
+        self._leave = Leave(self.hello.token, self.welcome.incarnation, step, reason, is_main)
         return self._start(now)
 
     def clear_pending(self) -> None:

@@ -72,6 +72,9 @@ class StepDriver:
         state_check: detects divergence between this replica's state and its peers'. Default: no check.
     """
 
+    _leaves_as_main: bool | None = None
+    """Whether this process saves the model after ``shutdown``. None if no main process is elected."""
+
     def __init__(
         self,
         options: StepOptions,
@@ -426,7 +429,8 @@ class StepDriver:
             return
         self._closed = True
         self._progress.close()
-        self._membership.leave(self._committed_step(), leave_reason(finished, self._machine.stop.scope))
+        reason = leave_reason(finished, self._machine.stop.scope)
+        self._membership.leave(self._committed_step(), reason, self._leaves_as_main)
         self._pg.shutdown()  # unblocks the quorum thread if it is in configure()
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)

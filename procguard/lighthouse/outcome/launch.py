@@ -14,6 +14,8 @@ LAUNCHER_SILENCE_S = 15.0
 """If a launcher sends no report for this long, its replica groups no longer count as running."""
 UNRESPONSIVE_GRACE_S = 600.0
 """How long to wait for an unresponsive replica or launcher, which may only be paused or disconnected."""
+MAIN_SILENCE_S = 80.0
+"""How long replicas that have succeeded keep their nodes waiting for the main process's silent node."""
 
 
 class Node(NamedTuple):
@@ -75,6 +77,7 @@ class Launch(Generic[M]):
         previous_phase: the record of the previous training phase. A script may train in several phases, such
             as pretraining and fine-tuning, and each phase is a separate launch.
         waiting_since: when the lighthouse began to wait for absent replicas, or ``inf`` if it is not waiting.
+        restored_at: when a launcher first brought the record of an earlier lighthouse.
         early_feed: the launchers' notes from before any replica joined. Their senders may exit before then.
     """
 
@@ -91,6 +94,7 @@ class Launch(Generic[M]):
         self.previous_phase: JobRecord | None = None
         self.inherited_step = self.previous_step = 0
         self.waiting_since = self.ended_at = inf
+        self.restored_at: float | None = None
         if previous is not None:
             last = previous.current_record()
             self.record.lost_steps, self.record.last_rollback = last.lost_steps, last.last_rollback
@@ -155,6 +159,15 @@ class Launch(Generic[M]):
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
         """Return whether the job's result depends on an exit code that another node has yet to report."""
+        if self.record.lacks_only_main:
+            heard_at = [
+                node.reported_at for rank, node in self.nodes.items() if rank != exclude_node and node.running
+            ]
+            if (
+                self.restored_at is not None
+            ):  # the main process's node may not have reached this lighthouse yet
+                heard_at.append(self.restored_at)
+            return now - max(heard_at, default=-inf) < MAIN_SILENCE_S
         return any(
             rank != exclude_node
             and now - node.reported_at < UNRESPONSIVE_GRACE_S

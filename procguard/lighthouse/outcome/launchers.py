@@ -15,7 +15,7 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Member
 from procguard.lighthouse.outcome.launch import UNRESPONSIVE_GRACE_S, Launch, Node
-from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
+from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord, deciders, has_succeeded
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
 
 
@@ -41,6 +41,7 @@ class Launchers:
         record.replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
             record.restore(report.last_outcome_view, has_trained=launch.has_trained)
+            launch.restored_at = now if launch.restored_at is None else launch.restored_at
             step = report.last_outcome_view.step
             if report.last_outcome_view.is_final and step <= launch.inherited_step + 1:
                 step = 0  # the others only had their last step left
@@ -56,7 +57,7 @@ class Launchers:
             # A script with several training phases leaves the job after each phase, so a reported departure
             # may date from an earlier phase. Ignore the departure until the group's process has exited.
             is_outdated = launch.previous_phase and group.exit_code is None
-            record.report(group._replace(departure=None) if is_outdated else group)
+            record.report(group._replace(departure=None) if is_outdated else group, report.node_rank)
             if (
                 group.exit_code is not None
                 and (member := launch.members.get(group.group))
@@ -113,7 +114,8 @@ class Launchers:
 
     def _is_obsolete(self, launch: Launch[Member], view: OutcomeView, group: GroupReport, now: float) -> bool:
         """Return whether a group can be stopped, because the job has ended and needs nothing more from it."""
-        if not is_concluded(view) or _has_left(launch.record, group):
+        is_redo_overdue = now - launch.ended_at > UNRESPONSIVE_GRACE_S and launch.record.lacks_only_main
+        if not (is_concluded(view) or is_redo_overdue) or _has_left(launch.record, group):
             return False
         if not launch.record.has_members:
             return is_idle_restart(view, group)
@@ -140,18 +142,17 @@ class Launchers:
 def is_concluded(view: OutcomeView) -> bool:
     """Return whether the job has ended and no replica needs a restart.
 
-    A script may do more work after its last training step, such as saving the model. If that work fails on
-    every replica that finished training, a replica must be restarted to redo the work.
+    A script may do more work after its last training step, such as saving the model. If that work fails in
+    the main process, a replica must be restarted to redo the work.
     """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final
-    return view.is_final and any(each.exit_code in (None, DONE) for each in view.departures)
+    return view.is_final and any(each.exit_code in (None, DONE) for each in deciders(view.departures))
 
 
 def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
     """Return whether the job has succeeded, and ``group`` was restarted but has not trained since."""
-    has_succeeded = any(each.exit_code == DONE for each in view.departures)
-    return view.is_final and has_succeeded and group.is_restart and group.step is None
+    return view.is_final and has_succeeded(view.departures) and group.is_restart and group.step is None
 
 
 def _has_left(record: JobRecord, group: GroupReport) -> bool:
@@ -167,7 +168,7 @@ def _is_exiting_after_job_end(view: OutcomeView, report: LaunchReport, other_gro
 
     If so, the next launcher on the same node may begin a new launch.
     """
-    is_settled = not other_groups_running or any(each.exit_code == DONE for each in view.departures)
+    is_settled = not other_groups_running or has_succeeded(view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 

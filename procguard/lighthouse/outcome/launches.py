@@ -150,10 +150,13 @@ class Launches:
         member.launch, launch.record.has_members = launch, True
         _insert_bounded(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
-    def departed(self, member: Member, reason: LeaveReason) -> None:
+    def departed(self, member: Member, reason: LeaveReason, is_main: bool | None = None) -> None:
         """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica."""
-        launch = member.launch
-        if launch is None or member.has_exited:
+        launch, attempt = member.launch, (member.provenance or _NO_PROVENANCE).attempt
+        if launch is None:
+            return
+        if member.has_exited:
+            launch.record.record_role(Departure(member.group, reason, member.step, attempt, is_main=is_main))
             return
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
         reason = reason or _DEFAULT_LEAVE_REASONS[0 if missed_drain else member.stop_scope]
@@ -169,8 +172,7 @@ class Launches:
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
             launch.synced_at_finish = launch.synced
-        attempt = (member.provenance or _NO_PROVENANCE).attempt
-        record.depart(Departure(member.group, reason, member.step, attempt))
+        record.depart(Departure(member.group, reason, member.step, attempt, is_main=is_main))
 
     # --- quorums
 

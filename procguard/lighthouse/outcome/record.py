@@ -4,11 +4,16 @@ A *departure* records why a replica group left the job, and at which step. It st
 the job commits a later step. For example, if one replica finishes at step 90 but its peers commit step 91,
 the job is still running.
 
+A finished job has *succeeded* once its *main process*, which saves the model after training, has exited
+with 0. Each trainer states in its departure whether it is that process.
+
 The lighthouse (the quorum server) keeps the authoritative record. Each *launcher*, the process that starts
 and restarts a node's replicas, falls back to its own copy while the lighthouse is unreachable.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from procguard.exit_codes import DONE, FAILED, STOPPED
 from procguard.wire.messages import LeaveReason, clipped
@@ -39,7 +44,9 @@ class JobRecord:
         self.last_rollback = ""
         self.departures: dict[str, Departure] = {}
         self._stopped_at = -1
-        """The step at which the whole job was stopped, or -1."""
+        """The step at which the whole job was stopped on request, or -1."""
+        self._continuing: set[tuple[str, int]] = set()
+        """(group, node rank) for the groups that run or may restart on a node that was not signaled."""
 
     # --- events
 
@@ -55,13 +62,29 @@ class JobRecord:
             return
         if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
             return  # a stale report must not override a successful exit
+        if (
+            last
+            and last.is_main
+            and last.exit_code == DONE
+            and departure.step <= last.step
+            and self._is_decisive(last)
+        ):
+            return  # nor must a later run of the group, because the model is saved
         self.departures[departure.group] = departure
+        if last and not last.has_returned:
+            self.record_role(last)
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
         if departure.reason in GRACEFUL:
             self.step = max(self.step, departure.step)
-        if departure.reason in STOPS and self._stopped_at < self.step and self._is_job_wide_stop():
+        if departure.reason is LeaveReason.JOB_STOPPED and self._is_decisive(departure):
             self._stopped_at = self.step
+
+    def record_role(self, stated: Departure) -> None:
+        """Merge ``is_main`` into the group's departure. Only one of its ranks is the main process."""
+        last = self.departures.get(stated.group)
+        if last is not None and last.attempt == stated.attempt and stated.is_main is not None:
+            self.departures[stated.group] = last._replace(is_main=last.is_main or stated.is_main)
 
     def restarted(self, group: str, *, revoke_finish: bool = False) -> None:
         """Record that a group has restarted. If the old process's exit code is unknown, assume a failure.
@@ -76,7 +99,7 @@ class JobRecord:
             exit_code = FAILED if last.exit_code is None else last.exit_code
             self.departures[group] = last._replace(exit_code=exit_code, has_returned=True)
 
-    def report(self, report: GroupReport) -> None:
+    def report(self, report: GroupReport, node_rank: int = 0) -> None:
         """Apply a launcher's report about a group. Idempotent."""
         if not self.has_members:
             self.step = max(self.step, report.step or 0)
@@ -86,7 +109,12 @@ class JobRecord:
             stated = None
         if stated is not None and (last is None or last.attempt != stated.attempt):
             self.depart(stated)
+        elif stated is not None:
+            self.record_role(stated)
+        self._continuing.discard((report.group, node_rank))
         if report.exit_code is None:
+            if not report.is_signaled and len(self._continuing) < GROUPS_KEPT_MAX:
+                self._continuing.add((report.group, node_rank))
             return
         last = self.departures.get(report.group)
         if last is None or last.has_returned:
@@ -100,9 +128,8 @@ class JobRecord:
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
         )
-        self.depart(
-            Departure(report.group, reason, max(last.step, report.step or 0), last.attempt, report.exit_code)
-        )
+        step = max(last.step, report.step or 0)
+        self.depart(last._replace(reason=reason, step=step, exit_code=report.exit_code, has_returned=False))
 
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
         """Record that a quorum starts at ``step``, and has to repeat ``lost`` committed steps."""
@@ -131,12 +158,14 @@ class JobRecord:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
             self.lost_steps, self.last_rollback = known.lost_steps, known.last_loss
-        if known.outcome is JobOutcome.STOPPED and known.is_final:
+        if is_whole_job_stopped(known):
             self._stopped_at = max(self._stopped_at, known.step)
         for departure in known.departures:
-            last = self.departures.setdefault(departure.group, departure)
-            if last == departure._replace(exit_code=None):  # another launcher's copy was older
-                self.departures[departure.group] = departure
+            self.departures.setdefault(departure.group, departure)
+            self.record_role(departure)
+            last = self.departures[departure.group]
+            if last == departure._replace(exit_code=None, is_main=last.is_main):  # another copy was older
+                self.departures[departure.group] = last._replace(exit_code=departure.exit_code)
 
     # --- outcome
 
@@ -167,11 +196,17 @@ class JobRecord:
     def awaits_exit_of(self, group: str) -> bool:
         """Return whether the job's success depends on the exit code of ``group``, which is not known yet.
 
-        A script can still fail after it completes training. The job succeeds as soon as any group in
-        ``finishers`` exits with code 0, and the remaining exit codes then no longer matter.
+        A script can still fail after it completes training. The job succeeds as soon as one of its
+        ``deciders`` exits with code 0, and the remaining exit codes then no longer matter.
         """
-        exit_codes = {each.group: each.exit_code for each in self.finishers}
+        exit_codes = {each.group: each.exit_code for each in deciders(self.finishers)}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
+
+    @property
+    def lacks_only_main(self) -> bool:
+        """Whether a replica has finished and exited with code 0, but the main process has not."""
+        finishers = self.finishers
+        return any(each.exit_code == DONE for each in finishers) and not has_succeeded(finishers)
 
     def outcome(self, *, is_running: bool) -> JobOutcome:
         """Return the outcome, given whether any replica is running or about to be restarted."""
@@ -182,7 +217,7 @@ class JobRecord:
         return JobOutcome.RUNNING if is_running else JobOutcome.FAILED
 
     def view(self, *, is_running: bool) -> OutcomeView:
-        decisive = sorted(self.finishers or self._stop_departures, key=_successful_first)
+        decisive = sorted(self.finishers or self._stop_departures, key=_most_decisive_first)
         return OutcomeView(
             self.outcome(is_running=is_running),
             self.step,
@@ -199,16 +234,43 @@ class JobRecord:
     def _stop_departures(self) -> list[Departure]:
         return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
 
-    def _is_job_wide_stop(self) -> bool:
-        reasons = {each.reason for each in self._stop_departures}
-        stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
-        return LeaveReason.JOB_STOPPED in reasons or (bool(reasons) and 0 < self.replicas <= stopped)
-
     @property
     def _is_stopped(self) -> bool:
-        return self._stopped_at >= self.step
+        """Whether the whole job was asked to stop, or every group has stopped and no node continues one."""
+        if self._stopped_at >= self.step:
+            return True
+        if self._continuing or not self.replicas:
+            return False
+        stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
+        return self.replicas <= stopped and bool(self._stop_departures)
 
 
-def _successful_first(departure: Departure) -> tuple[bool, bool]:
-    """Sort key: successful exits, then groups that are still running, then failed exits."""
-    return departure.exit_code != DONE, departure.exit_code is not None
+def deciders(departures: Sequence[Departure]) -> Sequence[Departure]:
+    """Return the departures whose exit codes decide whether a finished job has succeeded.
+
+    These are the main process's. If none is known and a replica did not state its role, any success counts.
+    """
+    mains = [each for each in departures if each.is_main]
+    return departures if not mains and any(each.is_main is None for each in departures) else mains
+
+
+def has_succeeded(departures: Sequence[Departure]) -> bool:
+    return any(each.exit_code == DONE for each in deciders(departures))
+
+
+def awaits_main(view: OutcomeView) -> bool:
+    """Return whether training has finished, and the main process has yet to leave or to exit."""
+    is_pending = all(each.is_main and each.exit_code is None for each in deciders(view.departures))
+    return view.outcome is JobOutcome.FINISHED and is_pending
+
+
+def is_whole_job_stopped(view: OutcomeView) -> bool:
+    """Return whether the whole job was asked to stop, as opposed to each of its replicas."""
+    is_requested = any(each.reason is LeaveReason.JOB_STOPPED for each in view.departures)
+    return view.outcome is JobOutcome.STOPPED and view.is_final and is_requested
+
+
+def _most_decisive_first(departure: Departure) -> tuple[bool, bool, bool]:
+    """Sort key: the main process or a stop of the whole job, then successes, running groups and failures."""
+    is_essential = departure.is_main or departure.reason is LeaveReason.JOB_STOPPED
+    return not is_essential, departure.exit_code != DONE, departure.exit_code is not None

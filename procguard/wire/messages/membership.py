@@ -231,12 +231,14 @@ class Heartbeat(NamedTuple):
     """What the trainer wants to stop gracefully: nothing, its own replica, or the whole job."""
 
 
-@optional_fields("reason")
+@optional_fields("reason", "is_main")
 class Leave(NamedTuple):
     token: Token
     incarnation: Incarnation
     step: UInt63
     reason: LeaveReason = LeaveReason.UNSTATED
+    is_main: bool | None = None
+    """Whether the sender is the main process, whose exit code decides the job's result. None if unstated."""
 
 
 class Blocked(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
@@ -73,6 +74,11 @@ class HostedCluster(Cluster):
         if kind in _AS_GENERAL_KIND:
             length_s = inf if kind is HostKind.LOSE else fault.length_s
             self._kill(fault._replace(kind=_AS_GENERAL_KIND[kind], length_s=length_s), [holder])
+        elif kind in (HostKind.PREEMPT, HostKind.PREEMPT_OTHER):
+            others = [each for each in launchers if each.agents and each is not holder]
+            victim = holder if kind is HostKind.PREEMPT else random.choice(others)
+            self.invariants.terminated_by_fault(self._processes([victim]))
+            victim.receive_signal(signal.SIGTERM)
         elif kind is HostKind.FREEZE:
             self._pause(fault._replace(kind=Kind.PAUSE_NODE), self._processes([holder]), by_signal=False)
         elif kind is HostKind.FREEZE_LAUNCHER:

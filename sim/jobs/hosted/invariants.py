@@ -15,7 +15,8 @@ and two launchers that a lighthouse has answered for some seconds do not run the
 ``storage-alone``: while only storage has faults, no lighthouse retires or moves, and no worker restarts.
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
-with 0, including the spares. This requires a launcher that has seen the lease and outlives the holder.
+with 0, including the spares, unless it was signaled. This requires a launcher that has seen the lease and
+outlives the holder.
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
 one of them has reached that successor. A node whose rank a spare has taken need not rejoin in place, but must
@@ -37,6 +38,7 @@ import msgspec
 from procguard.agent.discovery.hosting import RENEW_S, RENEWALS_MISSED_MAX
 from procguard.exit_codes import DONE
 from procguard.lighthouse.events import BatchEnded, Effect, Event, MessageReceived, SendMessage, TurnEnded
+from procguard.lighthouse.outcome.record import has_succeeded
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation, Quorum, QuorumFormed
 from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest
@@ -60,7 +62,8 @@ class Limitation(Enum):
     """
 
     NODE_LOST_AFTER_TRAINING = auto()
-    """``takeover``: the job fails if a replica that spans nodes loses one after its last step."""
+    """``takeover``: after the last step, the job fails if it loses the main process's node, or a node of a
+    replica that spans nodes. No other node repeats the work after training."""
     UNRECORDED_SUCCESS = auto()
     """``takeover``: a node that finishes while no lighthouse can write the lease leaves no record of that.
     The others cannot tell its success from a crash, and exit with an error."""
@@ -78,6 +81,7 @@ class HostedInvariants(JobInvariants):
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
         self._has_exited = False
+        self._killed: set[Process] = set()
         self._outage_began_at = inf
         self._began_at: dict[Lighthouse, float] = {}
         """When each lighthouse formed its first quorum, in that order."""
@@ -109,6 +113,7 @@ class HostedInvariants(JobInvariants):
 
     def terminated_by_fault(self, processes: Sequence[Process]) -> None:
         super().terminated_by_fault(processes)
+        self._killed.update(processes)
         since = self._clock.now - RENEWALS_MISSED_MAX * RENEW_S / 2
         others = [each for each in self._launchers() if each not in processes]
         self._is_survivable &= any(self._could_succeed_at.get(each.name, -inf) > since for each in others)
@@ -260,9 +265,19 @@ class HostedInvariants(JobInvariants):
         self._has_exited |= launcher.lighthouse is self._cluster.lighthouse
         if not self._is_survivable or code == DONE or hosting is None or not hosting.state.has_joined:
             return
-        is_unrecorded = self._succeeded_at < inf and not self._is_success_in_lease()
+        if launcher.was_signaled or (
+            self._is_main_lost() and Limitation.NODE_LOST_AFTER_TRAINING in self.tolerated
+        ):
+            return
+        is_unrecorded = self._main_succeeded_at < inf and not self._is_success_in_lease()
         if not (is_unrecorded and Limitation.UNRECORDED_SUCCESS in self.tolerated):
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
+
+    def _is_main_lost(self) -> bool:
+        """Return whether a fault has killed the main process's launcher before it delivered a success."""
+        ranks = [rank for attempt in self._attempts.values() for rank in attempt.ranks if rank.has_completed]
+        mains = {rank.agent.launcher for rank in ranks if rank.is_main is not False}
+        return bool(ranks and self._killed) and mains <= self._killed and not self._was_delivered
 
     def _can_know(self, launcher: Launcher) -> bool:
         hosting = cast("HostedLauncher", launcher).hosting
@@ -273,5 +288,4 @@ class HostedInvariants(JobInvariants):
     def _is_success_in_lease(self) -> bool:
         site = cast("HostedLauncher", self._started[0]).site
         records = [msgspec.json.decode(each, type=LeaseRecord) for each in site.files.values() if each]
-        departures = [each for record in records if record.outcome for each in record.outcome.departures]
-        return any(each.exit_code == DONE for each in departures)
+        return any(each.outcome and has_succeeded(each.outcome.departures) for each in records)

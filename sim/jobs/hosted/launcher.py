@@ -10,7 +10,13 @@ from typing import Any, cast
 from procguard.agent.discovery.hosting import Settings
 from procguard.agent.node.launcher import LINGER_S
 from procguard.agent.node.loop import NodeLoop
-from procguard.agent.node.machine import AGENT_EXIT_GRACE_S, NodeMachine, presence_after, spare_exit_code
+from procguard.agent.node.machine import (
+    AGENT_EXIT_GRACE_S,
+    NodeMachine,
+    is_spare_released,
+    presence_after,
+    spare_exit_code,
+)
 from procguard.errors import ProcGuardError, SignalException
 from procguard.exit_codes import SIGNAL_BASE, code_for
 from procguard.wire.node_list_messages import Presence
@@ -95,7 +101,10 @@ class HostedLauncher(Launcher, HostingNode):
         directory = "" if self.cluster.plan.start is Start.SCRIPT else DIRECTORY
         hosting = self.hosting = HostingLoop(self, self.settings, directory)
         try:
-            code = self._run_with_rank(hosting)
+            while (code := self._run_with_rank(hosting)) is None:
+                self.cluster.line(f"{self.name}: resumes the job")
+                hosting.close(Presence.LEAVING, 0.0)
+                hosting = self.hosting = HostingLoop(self, self.settings, directory)
             presence, linger_s = presence_after(code), LINGER_S
         except ProcGuardError as error:
             self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")
@@ -106,7 +115,7 @@ class HostedLauncher(Launcher, HostingNode):
         hosting.close(presence, linger_s)
         self.cluster.clock.after(0.0, self.die)
 
-    def _run_with_rank(self, hosting: HostingLoop) -> int:
+    def _run_with_rank(self, hosting: HostingLoop) -> int | None:
         while True:
             if (rank := self._wait_for_rank(hosting)) is None:
                 assert hosting.state.outcome is not None
@@ -126,7 +135,7 @@ class HostedLauncher(Launcher, HostingNode):
         state = hosting.state
         while state.rank is None:
             hosting.check()
-            if state.has_joined and state.has_job_exited(self.host.clock.now):
+            if state.has_joined and is_spare_released(state, self.host.clock.now):
                 break
             if isinstance(number := self.inbox.get(POLL_INTERVAL_S), int):
                 raise SignalException("received a stop signal", number)

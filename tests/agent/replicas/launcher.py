@@ -30,8 +30,8 @@ class Launcher:
             if isinstance(effect, Exit):
                 self.exit_code = effect.code
 
-    def agent_exits(self, group, code=0, *, has_final_result=True, reason=None, step=None):
-        departure = Departure(group, reason, step, "#0") if reason else None
+    def agent_exits(self, group, code=0, *, has_final_result=True, reason=None, step=None, is_main=None):
+        departure = Departure(group, reason, step, "#0", is_main=is_main) if reason else None
         self.core.observe(group, AgentStatus(1, step, has_final_result, departure))
         self.core.agent_exited(group, code, "it exited")
 
@@ -66,7 +66,7 @@ def two_nodes(job, ids=("first", "other")):
     ]
 
 
-def leave_and_exit(launcher, group, reason=LeaveReason.FINISHED, code=0):
+def leave_and_exit(launcher, group, reason=LeaveReason.FINISHED, code=0, is_main=None):
     if launcher.is_connected:
-        launcher.job.finish(group, reason)
-    launcher.agent_exits(group, code, reason=reason, step=launcher.job.trainer(group).step)
+        launcher.job.finish(group, reason, is_main)
+    launcher.agent_exits(group, code, reason=reason, step=launcher.job.trainer(group).step, is_main=is_main)

@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.node.machine import AgentStatus, StartAgent, StopAgent
+from procguard.agent.node.machine import AgentStatus, StartAgent, StopAgent, spare_exit_code
+from procguard.lighthouse.outcome.record import DEPARTURES_SHOWN_MAX, JobRecord
 from procguard.wire.messages import LeaveReason
+from procguard.wire.outcome_messages import Departure, LaunchReport
 from tests.agent.replicas.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
 
@@ -223,12 +225,107 @@ def test_after_sigterm_the_job_counts_as_stopped_even_if_the_replicas_leave_with
     assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
 
 
+@pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize(
-    ("has_one_writer", "failing", "expected"), [(True, "a", 1), (True, "b", 0), (False, "a", 0)]
+    ("main", "failing", "expected"),
+    [("a", "a", 5), ("a", "b", 0), ("b", "a", 0), ("b", "b", 5), (None, "a", 0)],
 )
-def test_a_job_fails_if_its_only_writer_fails_after_training(job, has_one_writer, failing, expected):
-    start_training(launcher := Launcher(job, auto_prepare=has_one_writer))
+def test_a_failure_after_training_fails_the_job_only_in_the_main_process(
+    launcher, is_connected, main, failing, expected
+):
+    launcher.is_connected = is_connected
     for group in "ab":
-        leave_and_exit(launcher, group, code=5 * (group == failing))
+        leave_and_exit(launcher, group, code=5 * (group == failing), is_main=main and group == main)
+    run(launcher, seconds=10)
+    assert launcher.exit_code == expected
+    assert ("Run the command again" in launcher.console) is bool(expected)
+
+
+@pytest.mark.parametrize(("failing", "expected"), [("a", 1), ("b", 0)])
+def test_the_main_processs_node_fails_with_it_if_an_older_lighthouse_drops_the_roles(
+    job, launcher, monkeypatch, failing, expected
+):
+    send = job.send
+
+    def send_without_roles(peer, message):
+        if isinstance(message, LaunchReport):
+            groups = [
+                each._replace(departure=each.departure and each.departure._replace(is_main=None))
+                for each in message.groups
+            ]
+            message = message._replace(groups=tuple(groups))
+        return send(peer, message)
+
+    monkeypatch.setattr(job, "send", send_without_roles)
+    for group in "ab":
+        job.finish(group)
+        launcher.agent_exits(
+            group, 5 * (group == failing), reason=LeaveReason.FINISHED, step=40, is_main=group == "a"
+        )
     run(launcher)
     assert launcher.exit_code == expected
+
+
+def test_a_node_that_loses_the_lighthouse_while_the_main_process_saves_does_not_assume_success(job):
+    nodes = two_nodes(job)
+    start_training(*nodes, launch_ids=("first", "other"))
+    job.finish("a", is_main=True)
+    leave_and_exit(nodes[1], "b", is_main=False)
+    run(*nodes)
+    nodes[1].is_connected = False
+    run(nodes[1], seconds=nodes[1].core._plan.quorum_timeout_s - 5)
+    assert nodes[1].exit_code is None
+    run(nodes[1], seconds=10)
+    assert nodes[1].exit_code == 1
+
+
+@pytest.mark.parametrize(("main_code", "expected"), [(0, 0), (5, 1), (None, 1)])
+def test_a_spare_follows_the_main_process_among_more_replicas_than_an_outcome_lists(main_code, expected):
+    record, count = JobRecord(), 2 * DEPARTURES_SHOWN_MAX
+    for number in range(count):
+        is_main = number == count - 1
+        code = main_code if is_main else 0
+        record.depart(Departure(str(number), LeaveReason.FINISHED, 40, "#0", code, is_main=is_main))
+    assert spare_exit_code(record.view(is_running=False)) == expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"), [(LeaveReason.STOPPED, None), (LeaveReason.JOB_STOPPED, 143)]
+)
+def test_a_spare_resumes_a_stopped_job_unless_the_whole_job_was_asked_to_stop(
+    job, launcher, reason, expected
+):
+    for group in "ab":
+        leave_and_exit(launcher, group, reason)
+    run(launcher)
+    assert job.outcome.is_final and spare_exit_code(job.outcome) == expected
+
+
+def test_a_signal_that_every_node_forwards_to_its_workers_stops_the_job_and_its_spares(job):
+    """The job ends before the first node exits, so no spare gets that node's rank."""
+    nodes = two_nodes(job)
+    start_training(*nodes, launch_ids=("first", "other"))
+    for node, group in zip(nodes, "ab", strict=True):
+        node.core.has_forwarded_signal = True
+        job.finish(group, LeaveReason.STOPPED)
+    run(*nodes)
+    assert job.outcome.is_final and spare_exit_code(job.outcome, was_signaled=True) == 143
+
+
+def test_a_node_that_is_replacing_a_preempted_one_continues_when_the_last_replica_is_preempted(job):
+    nodes = two_nodes(job, ("first", "first"))
+    start_training(*nodes)
+    nodes[1].core.signaled(15)
+    leave_and_exit(nodes[1], "b", LeaveReason.STOPPED, 143)
+    run(*nodes)
+    _, spare = two_nodes(job, ("first", "first"))
+    run(nodes[0], spare)
+    nodes[0].core.signaled(15)
+    leave_and_exit(nodes[0], "a", LeaveReason.STOPPED, 143)
+    run(nodes[0], spare, seconds=30)
+    assert [node.exit_code for node in nodes] == [143, 143] and spare.effects == [StartAgent("b")]
+    job.start("b", attempt=1)
+    job.train("b", start=40, until=50)
+    leave_and_exit(spare, "b")
+    run(spare)
+    assert spare.exit_code == 0

@@ -34,8 +34,8 @@ class LaunchScenario(Scenario):
             self.trainer(name).step = until
         self.advance(0.2)
 
-    def finish(self, name, reason=LeaveReason.FINISHED):
-        self.leave(name, self.trainer(name).step, reason)
+    def finish(self, name, reason=LeaveReason.FINISHED, is_main=None):
+        self.leave(name, self.trainer(name).step, reason, is_main)
 
     @property
     def outcome(self):

@@ -471,6 +471,12 @@ class TrainingManager(Manager):
         self._stop_verifying()
         with suppress(ProcGuardError):
             self._was_main = not self._awaits_quorum() and self.is_main_process
+            if self._leaves_as_main is None and (self._was_main or not self._awaits_quorum()):
+                self._leaves_as_main = self._was_main
+
+    def record_final_writer(self, is_elected: bool) -> None:
+        """Record a framework's own choice of the replica that saves the final model."""
+        self._leaves_as_main = is_elected
 
     def finish_checkpoints(self) -> None:
         """Write the final checkpoint now, so that the caller can load other weights before ``shutdown``."""

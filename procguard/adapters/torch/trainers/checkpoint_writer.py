@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.client.manager import Manager
+from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.client.writer_election import WriterElection
 
 _log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class CheckpointWriter:
 
     def __init__(
         self,
-        manager: Manager,
+        manager: TrainingManager,
         is_written: Callable[[Any], bool],
         set_replica_rank: Callable[[int], None],
         *,
@@ -87,7 +87,9 @@ class CheckpointWriter:
         if self.pending and self._election is not None:
             election.await_writer(timeout)
         self.flush()
-        self._set_replica_rank(0 if self.is_true_on_all_ranks(election.is_first_alive()) else election.rank)
+        rank = 0 if self.is_true_on_all_ranks(election.is_first_alive()) else election.rank
+        self._set_replica_rank(rank)
+        self._manager.record_final_writer(rank == 0)
 
 
 def exists_uncached(path: Path) -> bool:
