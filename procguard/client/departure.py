@@ -23,7 +23,7 @@ from procguard.wire.outcome_messages import Departure
 INTERRUPTION_SUFFIX = ".interruption"
 """The suffix of the file in which the agent explains why it is sending the trainers a signal."""
 _ROLE_SUFFIXES = {True: ".main", False: ".other"}
-"""Marker files for ``Departure.is_main``. Ranks overwrite each other's departure, but not these files."""
+"""Copies of the departure that state ``is_main``, because the ranks of a group overwrite each other's."""
 _STOP_REASONS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -52,8 +52,11 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 def read_departure(path: Path) -> Departure | None:
     with suppress(OSError, msgspec.DecodeError):
         departure = msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
-        roles = (is_main for is_main, suffix in _ROLE_SUFFIXES.items() if path.with_suffix(suffix).exists())
-        return departure._replace(is_main=next(roles, None))
+        for is_main, suffix in _ROLE_SUFFIXES.items():
+            with suppress(OSError):
+                if path.with_suffix(suffix).read_bytes() == _encode(departure):
+                    return departure._replace(is_main=is_main)
+        return departure
     return None
 
 
@@ -80,8 +83,7 @@ class DepartureFile:
             return
         self._exit_path = self._path.with_suffix(".exited")
         with suppress(OSError):
-            for stale in (self._path, *map(self._path.with_suffix, _ROLE_SUFFIXES.values())):
-                stale.unlink(missing_ok=True)
+            self._path.unlink(missing_ok=True)
             self.provenance = provenance._replace(exited_attempt=self._exit_path.read_text(encoding="utf-8"))
         atexit.register(self._record_clean_exit, provenance.attempt)
 
@@ -114,11 +116,10 @@ class DepartureFile:
                 )
         self._is_stopping = reason in _STOP_REASONS.values()
         is_main = is_main if reason is LeaveReason.FINISHED else None
+        content = _encode(Departure(self.provenance.group, reason, step, self.provenance.attempt))
         if is_main is not None:
-            self._write(self._path.with_suffix(_ROLE_SUFFIXES[is_main]), b"")
-        self._write(
-            self._path, _encode(Departure(self.provenance.group, reason, step, self.provenance.attempt))
-        )
+            self._write(self._path.with_suffix(_ROLE_SUFFIXES[is_main]), content)
+        self._write(self._path, content)
         return reason, is_main
 
     def record_peer_finished(self, step: int) -> None:

@@ -69,12 +69,11 @@ def test_a_stop_that_the_trainer_already_recorded_is_not_overridden_by_the_agent
 
 def test_a_group_is_the_main_one_if_any_of_its_ranks_is_until_it_restarts(tmp_path):
     path = tmp_path / "0.departure"
-    main, other = (DepartureFile(path, Provenance("launch", "0")) for _ in range(2))
-    main.record(LeaveReason.FINISHED, 5, True)
-    other.record(LeaveReason.FINISHED, 5, False)
+    for is_main in True, False:  # without a step to train, one rank may leave before the next one starts
+        DepartureFile(path, Provenance("launch", "0", "#0")).record(LeaveReason.FINISHED, 5, is_main)
     assert read_departure(path).is_main is True
     assert len(json.loads(path.read_text())) == 6, "launchers of earlier releases reject more fields"
-    DepartureFile(path, Provenance("launch", "0")).record(LeaveReason.FINISHED, 5, False)
+    DepartureFile(path, Provenance("launch", "0", "#1")).record(LeaveReason.FINISHED, 5, False)
     assert read_departure(path).is_main is False
 
 

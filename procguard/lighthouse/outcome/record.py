@@ -71,7 +71,7 @@ class JobRecord:
         ):
             return  # nor must a later run of the group, because the model is saved
         self.departures[departure.group] = departure
-        if last and not last.has_returned:
+        if last:
             self.record_role(last)
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
