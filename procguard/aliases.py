@@ -152,7 +152,7 @@ MOVED = {
     "agent.narration.supervised": "report.console.groups",
     "agent.narration.witness": "agent.group.events",
     "agent.nodes": "agent.discovery.rendezvous",
-    "agent.replicas.budget": "agent.group.restarts",
+    "agent.replicas.budget": "agent.group.machine",
     "agent.replicas.core": "agent.node.machine",
     "agent.replicas.group": "agent.node.group_thread",
     "agent.replicas.job": "agent.command_line.job_plan",

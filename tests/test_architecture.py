@@ -56,7 +56,6 @@ PURE = {
     "agent.hangs.root_cause",
     "agent.hangs.blockages",
     "agent.hangs.wording",
-    "agent.group.restarts",
     "agent.node.machine",
     "agent.workers.safe_packages",
     "agent.workers.preload_plan",

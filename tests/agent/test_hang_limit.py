@@ -11,9 +11,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from procguard.agent.group.machine import GroupMachine, Observed
+from procguard.agent.group.machine import GroupMachine, Observed, RestartBudget
 from procguard.agent.group.monitor import IDLE_REPORT, IdleTimeExchange
-from procguard.agent.group.restarts import RestartBudget
 from procguard.agent.hangs.limit import Activity
 from procguard.agent.hangs.probe import positions
 from procguard.agent.plan import JobPlan

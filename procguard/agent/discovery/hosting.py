@@ -27,8 +27,8 @@ from msgspec.structs import replace
 
 from procguard.env import Address, parse_address
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
-from procguard.exit_codes import DONE
 from procguard.lighthouse.node_list import RENEWALS_REMEMBERED
+from procguard.lighthouse.outcome.record import has_succeeded
 from procguard.system.deadlines import SuspensionDetector
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
@@ -307,7 +307,7 @@ class Hosting:
             self._needs_start |= before.outcome is None
             # The holder may have been lost before it told ``node.machine`` of the job's success.
             for outcome in (before.outcome, self.outcome) if self.has_joined else ():
-                if outcome is not None and any(each.exit_code == DONE for each in outcome.departures):
+                if outcome is not None and has_succeeded(outcome.departures):
                     self.inherited_outcome = outcome
         self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
         self._own_address, self._ask_at = parse_address(record.address), -inf

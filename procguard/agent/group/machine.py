@@ -17,7 +17,6 @@ from enum import Enum, auto
 from signal import SIGTERM
 from typing import NamedTuple
 
-from procguard.agent.group.restarts import RestartBudget
 from procguard.agent.plan import UNLIMITED_RESTARTS, JobPlan
 from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Round
@@ -273,6 +272,28 @@ Effect = (
     | Log
     | End
 )
+
+
+class RestartBudget:
+    """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
+
+    def __init__(self, limit: int, *, reset_on_progress: bool) -> None:
+        self.limit = limit
+        self._reset_on_progress = reset_on_progress
+        self._used = 0
+
+    def record_progress(self) -> None:
+        if self._reset_on_progress:
+            self._used = 0
+
+    def has_room(self, *, after_progress: bool) -> bool:
+        """Return whether another restart would be within the limit."""
+        return (0 if after_progress and self._reset_on_progress else self._used) < self.limit
+
+    def try_consume(self) -> bool:
+        """Count a restart. Returns False if it exceeds the limit."""
+        self._used += 1
+        return self._used <= self.limit
 
 
 class GroupMachine:
