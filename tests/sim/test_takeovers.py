@@ -86,11 +86,28 @@ def test_training_continues_through_a_storage_outage_after_a_spare_has_replaced_
         pytest.fail(f"training paused for {pause_s:.0f} s")
 
 
-SEEDS_OF_LIMITATIONS = {
-    Limitation.NODE_LOST_AFTER_TRAINING: 214,
-    Limitation.UNRECORDED_SUCCESS: 234,
-    Limitation.STORAGE_ERROR_AT_START: 1567,
-    Limitation.SPARE_REPLACES_ONLY_COPY: 1904,
+def test_a_launcher_that_starts_during_a_storage_outage_retries_and_joins():
+    faults = Fault(HostKind.BROKEN_STORAGE, 4, length_s=20.0), Fault(HostKind.RESTART, 4, 0.5, 2.0)
+    trace = trace_of(Start.DIRECTORY, *faults)
+    assert (trace.count("Input/output error. Retrying"), trace.count("EXITS with 0")) == (1, 2)
+
+
+PLANS_OF_LIMITATIONS = {
+    Limitation.NODE_LOST_AFTER_TRAINING: plan_of(214),
+    Limitation.UNRECORDED_SUCCESS: plan_of(234),
+    Limitation.SPARE_REPLACES_ONLY_COPY: JobPlan(
+        1,
+        nodes=2,
+        spares=2,
+        is_embedded=True,
+        shares_launch_id=True,
+        start=Start.DIRECTORY,
+        script=Script(steps=70),
+        faults=(
+            Fault(HostKind.SHRINK_BY_KILL, 40, target=5),
+            Fault(HostKind.CUT_WITH_STORAGE, 40, length_s=24.0),
+        ),
+    ),
 }
 
 
@@ -99,7 +116,7 @@ SEEDS_OF_LIMITATIONS = {
     "known", [pytest.param(each, marks=limitation(f"See {each}."), id=each.name) for each in Limitation]
 )
 def test_the_invariants_hold_without_tolerating_a_known_limitation(known, monkeypatch):
-    plan = plan_of(SEEDS_OF_LIMITATIONS[known])
+    plan = PLANS_OF_LIMITATIONS[known]
     assert run_job(plan).violations == []
     monkeypatch.setattr(HostedInvariants, "tolerated", HostedInvariants.tolerated - {known})
     if violations := run_job(plan).violations:

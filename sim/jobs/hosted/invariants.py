@@ -67,8 +67,6 @@ class Limitation(Enum):
     UNRECORDED_SUCCESS = auto()
     """``takeover``: a node that finishes while no lighthouse can write the lease leaves no record of that.
     The others cannot tell its success from a crash, and exit with an error."""
-    STORAGE_ERROR_AT_START = auto()
-    """``true-exit``: a new launcher exits with 2 if it cannot read the lease, instead of retrying."""
     SPARE_REPLACES_ONLY_COPY = auto()
     """``last-copy``: a node that was cut off is stopped once a spare has its rank, even with the only copy of
     the state."""
@@ -278,12 +276,6 @@ class HostedInvariants(JobInvariants):
         ranks = [rank for attempt in self._attempts.values() for rank in attempt.ranks if rank.has_completed]
         mains = {rank.agent.launcher for rank in ranks if rank.is_main is not False}
         return bool(ranks and self._killed) and mains <= self._killed and not self._was_delivered
-
-    def _can_know(self, launcher: Launcher) -> bool:
-        hosting = cast("HostedLauncher", launcher).hosting
-        has_read_lease = hosting is not None and hosting.state.address is not None
-        is_excused = not has_read_lease and Limitation.STORAGE_ERROR_AT_START in self.tolerated
-        return not is_excused and super()._can_know(launcher)
 
     def _is_success_in_lease(self) -> bool:
         site = cast("HostedLauncher", self._started[0]).site
