@@ -35,7 +35,7 @@ SUITE = (
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
-    Benchmark("observer", 3, ("--runs 2 --steps 40",)),
+    Benchmark("observer", 7),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),
     Benchmark("quorum", 1.5, ("--rounds 20",)),
