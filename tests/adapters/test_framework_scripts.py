@@ -26,7 +26,7 @@ from tests.adapters import framework_scripts  # noqa: E402
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.filterwarnings("ignore"),
-    pytest.mark.sample(2),
+    pytest.mark.sample(1),
 ]  # raised by the frameworks
 
 

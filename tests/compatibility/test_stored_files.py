@@ -51,6 +51,7 @@ def test_config_files_shipped_with_an_earlier_release_load_without_errors(releas
         assert not ConfigLoader(configs / name).check()[1]
 
 
+@pytest.mark.sample(2)
 def test_training_resumes_with_auth_keys_and_a_checkpoint_from_an_earlier_release(
     release, start, lighthouse, tmp_path
 ):

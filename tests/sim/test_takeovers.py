@@ -12,13 +12,11 @@ from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, plan_of
 from sim.jobs.run import run_job
 
 
-def trace_of(start, *faults, **options):
+def trace_of(start, *faults, seed=1, **options):
     options = {"nodes": 2, "script": Script(steps=16), "shares_launch_id": True, **options}
     lines = []
-    assert (
-        run_job(JobPlan(1, is_embedded=True, start=start, faults=faults, **options), lines.append).violations
-        == []
-    )
+    plan = JobPlan(seed, is_embedded=True, start=start, faults=faults, **options)
+    assert run_job(plan, lines.append).violations == []
     return "\n".join(lines)
 
 
@@ -59,7 +57,8 @@ def limitation(reason):
     ],
 )
 def test_no_step_is_lost_if_the_holder_is_lost_early_and_its_successor_soon_afterward(start):
-    trace = trace_of(start, Fault(HostKind.LOSE, step=6), Fault(HostKind.LOSE, step=11), replicas=3, nodes=3)
+    faults = Fault(HostKind.LOSE, step=6), Fault(HostKind.LOSE, step=11)
+    trace = trace_of(start, *faults, seed=28, replicas=3, nodes=3)  # with this seed, the peers start late
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (2, 1)
     if rollback := re.search("the job went back.*", trace):
         pytest.fail(rollback[0])

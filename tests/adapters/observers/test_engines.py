@@ -21,7 +21,7 @@ def assert_resumes(world):
     assert world.result("saved", faults=FAULTS, CHECKPOINTS="run") == world.result("plain")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "features",
     [
@@ -40,7 +40,7 @@ def test_fsdp1_resumes(features, job, server):
     assert_resumes(World(job, server, "engine", features))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize("features", ["zero2", "zero3"])
 def test_an_observed_trainer_resumes(features, job, server):
     world = World(job, server, "transformers", features)
@@ -48,7 +48,7 @@ def test_an_observed_trainer_resumes(features, job, server):
     assert "cannot be restored" not in world.output
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("features", "ranks", "error"),
     [

@@ -12,7 +12,7 @@ from tests.harness.job import TORCHRUN
 from tests.harness.ports import reserve_ports
 
 pytest.importorskip("transformers")
-pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
+pytestmark = [pytest.mark.integration, pytest.mark.chaos]
 
 
 def test_two_nodes_survive_a_kill_and_end_like_torchrun(job):

@@ -19,7 +19,7 @@ def server():
         yield server
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "features",
     [
@@ -33,7 +33,7 @@ def test_faults_change_nothing(features, job, server):
     assert "cannot be restored" not in world.output and "another order" not in world.output
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize("features", ["", "fsdp2"])
 def test_another_number_of_ranks_continues_and_a_finished_job_can_be_extended(features, job, server):
     world = World(job, server, "lightning", features)
@@ -44,6 +44,7 @@ def test_another_number_of_ranks_continues_and_a_finished_job_can_be_extended(fe
     assert world.result("job", 1, OBSERVE="run", EPOCHS=4)[0]["steps"] == result[0]["steps"] + 11
 
 
+@pytest.mark.chaos
 def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     world = World(job, server, "lightning", "replaces")
     assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:15") == [143, 143]

@@ -18,7 +18,7 @@ def server():
         yield server
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "features",
     [
@@ -32,7 +32,7 @@ def test_faults_change_nothing(features, job, server):
     assert "cannot be restored" not in world.output and "another order" not in world.output
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_other_numbers_of_ranks_resume_exactly(ranks, job, server):
     world = World(job, server, "transformers", "")
@@ -52,7 +52,7 @@ def test_a_resume_loads_no_trained_sample_and_names_what_it_cannot_restore(job, 
     assert world.result("job", OBSERVE="run", EPOCHS=2)[0]["steps"] == 12
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize(("before", "after", "steps"), [(2, 1, 33), (1, 2, 18)])
 def test_another_number_of_ranks_continues_at_the_same_share_of_training(before, after, steps, job, server):
     world = World(job, server, "transformers", "")

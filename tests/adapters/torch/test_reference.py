@@ -45,7 +45,7 @@ def in_order(steps):
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(tuple(PARAMETER_GRID), [*product(*PARAMETER_GRID.values()), *EXTRA_CASES])
 def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from types import SimpleNamespace
 
@@ -53,10 +52,8 @@ def test_a_node_stays_if_the_lighthouse_is_unreachable(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_node_does_not_wait_for_a_lighthouse_of_an_earlier_release(tmp_path, monkeypatch):
+def test_a_node_stays_if_its_lighthouse_is_too_old_to_compare_nodes(tmp_path, monkeypatch):
     monkeypatch.setattr("tests.lighthouse.running.REPOSITORY", unpack(WITHOUT_NODE_CHECKS, tmp_path))
-    monkeypatch.setattr("procguard.agent.checks.node.FAILED_TIMEOUT_S", 120.0)
+    monkeypatch.setattr("procguard.agent.checks.node.FAILED_TIMEOUT_S", 1.0)
     with Lighthouse("--port=0") as lighthouse:
-        checks, began_at = node(lighthouse.listening().port, nodes=1), time.monotonic()
-        assert checks.before_round(has_failed=True) == ""
-        assert time.monotonic() - began_at < 120.0
+        assert node(lighthouse.listening().port, nodes=1).before_round(has_failed=True) == ""

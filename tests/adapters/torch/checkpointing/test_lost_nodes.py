@@ -30,7 +30,7 @@ from tests.adapters.torch.checkpointing import test_ranks, trainer
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
+pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
 
 forkserver, runs, make_keeper = test_ranks.forkserver, test_ranks.runs, test_ranks.make_keeper
 

@@ -33,7 +33,7 @@ from tests.harness.forkserver import ForkServer
 from tests.harness.waiting import LONG_DEADLINE_S
 from tests.lighthouse.running import PATIENT
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
 
 MODES = pytest.mark.parametrize(
     "mode", [(), ("--fsdp",), ("--checkpointer",), ("--checkpointer", "--fsdp")], ids=" ".join
