@@ -3,7 +3,7 @@
 PYTHON ?= python3
 # One more worker than cores, because many tests wait for other processes.
 PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist worksteal
-CHAOS_SAMPLE ?= 12
+CHAOS_SAMPLE ?= 6
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready

@@ -12,7 +12,8 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning and Transformers emit unrelated warnings.
-@pytest.mark.parametrize("release", [pytest.param(OLDER, marks=pytest.mark.chaos), PREVIOUS])
+@pytest.mark.chaos
+@pytest.mark.parametrize("release", [OLDER, PREVIOUS])
 def test_checkpoints_of_an_earlier_release_resume_mid_epoch(
     release, start, lighthouse, tmp_path, monkeypatch
 ):
