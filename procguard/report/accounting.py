@@ -109,8 +109,6 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
     record.outcome, record.updated_at = outcome, at
     if (pause := record.pause) is not None:
         is_down = any(each.key in pause.keys and each.kind != "departure" for each in record.incidents)
-        if outcome == "stopped" and pause.keys and not (is_down or pause.steps):  # shutting down is no loss
-            pause.seconds, pause.marked_at = {}, record.accounted_at or pause.marked_at
         _settle(record, pause, 0.0, at if is_down and outcome != "finished" else pause.marked_at)
     for name in list(record.members):
         _remove(record, name, at)

@@ -68,6 +68,12 @@ class Journal:
             self._add(Entry(self._token, None, at, FeedEvent(EventKind.COMMIT, step)))
         self._step, self._idle_s = step, max(self._idle_s, idle_s) if step == self._step else 0.0
 
+    def left(self, host: str, at: float) -> None:
+        """Date the departure at the last commit, so that shutting down is lost only if the job continues."""
+        if "" in self.record.members:  # with replicas, the lighthouse records the departure
+            began_at = at if self.record.pause else self.record.accounted_at or at
+            self.add(described(EventKind.DEPARTURE, "", [host], "stopped on request"), began_at)
+
     def _has_stalled(self) -> bool:
         limit_s = max(STALL_FLOOR_S, STALL_STEPS * self.record.step_s)
         return self.record.timed_steps >= WARMUP_STEPS and self._idle_s > limit_s

@@ -146,8 +146,8 @@ class Recorder:
 
     def left(self) -> None:
         """Record that this node was stopped, so that the next writer does not take it for lost."""
-        if "" in self._journal.record.members:  # with replicas, the lighthouse records the departure
-            self.ended(described(EventKind.DEPARTURE, "", [socket.gethostname()], "stopped on request"))
+        with self._lock:
+            self._journal.left(socket.gethostname(), self._now())
 
     def storage_failed(self, problem: str, seconds: float) -> None:
         """Tell all nodes why the lighthouse that this node is starting could not start earlier."""

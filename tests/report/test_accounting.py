@@ -388,10 +388,11 @@ def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_repla
 
 def test_a_job_that_is_stopped_on_all_nodes_loses_no_time_while_it_shuts_down():
     journal = attempt(Journal("1"), 0, range(1, 11), 100)
-    journal.add(described(EventKind.DEPARTURE, "", ["a"], "stopped on request"), 115)
-    journal.record.outcome = "stopped"
-    report = build_report("", [journal.record])
+    journal.left("a", 115)
+    report = build_report("", [accounting.closed(journal.record, "stopped", 116)])
     assert (report.lost_s, report.goodput, report.failures) == (0, 1, 0)
+    report = build_report("", [attempt(journal, 1, [11], 130).record])
+    assert (lost(report), report.failures) == ({"restart": 20}, 0), "the pause counts if the job continues"
 
 
 def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeated():
