@@ -6,6 +6,9 @@ replica, so a retry cannot affect a replica that has since restarted.
 
 from __future__ import annotations
 
+import getpass
+import os
+import socket
 import time
 from collections.abc import Callable
 
@@ -13,7 +16,7 @@ from procguard.admin.query import Target, ask, exchange
 from procguard.errors import LighthouseRejected, LighthouseUnreachable, ProtocolError, UsageError
 from procguard.transport.zmq.keys import VARIABLE
 from procguard.wire.codec import decode
-from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult
+from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult, clipped
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
 
 POLL_INTERVAL_S = 0.5
@@ -25,7 +28,8 @@ The value is a multiple of the heartbeat timeout. The time is measured from the 
 NAMES_SHOWN_MAX = 20
 OPERATOR_KEY_HINT = (
     "requires an operator key: create one with `procguard keys add DIR NAME --operator`, where DIR "
-    f"is the lighthouse's --keys directory, and pass its file with --keys or {VARIABLE}"
+    f"is the lighthouse's --keys directory, and pass its file with --keys or {VARIABLE}. For a job that "
+    "procguard-run started with --checkpoint-dir, pass that option instead"
 )
 
 
@@ -110,7 +114,7 @@ def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> Non
         LighthouseUnreachable: There was no response in time.
     """
     try:
-        result = exchange(target, message, _decode_result, timeout_s)
+        result = exchange(target, message._replace(sender=_sender()), _decode_result, timeout_s)
     except LighthouseUnreachable as error:
         text = f"The outcome is unknown; check `procguard status` or retry. {error}"
         raise LighthouseUnreachable(text) from None
@@ -125,6 +129,14 @@ def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> Non
         raise LighthouseRejected(
             f"replica {message.replica_id} is no longer registered with the lighthouse at {target.address}"
         )
+
+
+def _sender() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        user = f"user {os.getuid()}"
+    return clipped(f"{user} on {socket.gethostname()}")
 
 
 def _subcommand(message: Kill | Drain) -> str:

@@ -26,6 +26,8 @@ from procguard.env import (
 )
 from procguard.errors import ConfigError, LighthouseError, LighthouseUnreachable, ProtocolError, UsageError
 from procguard.transport.base import MemberTransport
+from procguard.transport.zmq.handshakes import Access, probe_access
+from procguard.transport.zmq.job_keys import new_guest_key
 from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 from procguard.transport.zmq.keys import MemberKeys
@@ -140,12 +142,20 @@ def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
     return exchange(target, SnapshotRequest(job_id), partial(_decode_snapshot, target.address), timeout_s)
 
 
+def reading_keys(address: Address, keys: MemberKeys | None = None) -> MemberKeys | None:
+    """Return ``keys``. Without any, return a guest's if the lighthouse requires a job key."""
+    if keys is None and probe_access(address.host, address.port) is Access.JOB_KEY:
+        return new_guest_key()
+    return keys
+
+
 def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
     """Run ``Observer.request`` on a new connection. Raises ``LighthouseUnreachable`` on timeout."""
-    address = target.address
-    transport = ZmqMemberTransport(address.host, address.port, target.keys)
+    address, deadline = target.address, time.monotonic() + timeout_s
+    transport = ZmqMemberTransport(address.host, address.port, reading_keys(address, target.keys))
+    left_s = max(deadline - time.monotonic(), timeout_s / 2)
     with closing(Observer(transport, RECONNECT_AFTER_S)) as observer:
-        if (answer := observer.request(question, read, timeout_s)) is not None:
+        if (answer := observer.request(question, read, left_s)) is not None:
             return answer
     problem = transport.explain()
     if problem:

@@ -100,6 +100,8 @@ class JobPlan(LaunchConfig):
     is_rank_assigned: bool = False
     """Whether the lighthouse has chosen ``node_rank``, which a spare can then take over."""
     quorum_timeout_s: float = 600.0
+    key_file: str = ""
+    """The key for an embedded lighthouse, once this node has joined. Empty if the job has none."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name in vars(self):  # a frozen dataclass cannot extend a mutable one

@@ -10,7 +10,8 @@ The lighthouse does not persist drain requests, so the command resends them afte
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import click
@@ -23,12 +24,14 @@ from procguard.admin.commands import (
     seconds_since_reconnect,
     send_command,
 )
-from procguard.admin.query import ask, find, parsed, timeout_of
-from procguard.cli.status_and_kill import keys_option, lighthouse_option, timeout_option
+from procguard.admin.directory import JobExited, follow, operator_target
+from procguard.admin.query import Target, ask, find, parsed, timeout_of
+from procguard.cli.status_and_kill import DIRECTORY_KEY, keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
 from procguard.guard.cli.find_guard import not_empty
 from procguard.wire.messages import Drain, Incarnation, StopScope
+from procguard.wire.node_list_messages import ALL_LAUNCHERS
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 
 SLOW_DRAIN_HINT_S = 30.0
@@ -61,7 +64,7 @@ class DrainTarget(NamedTuple):
 
 
 @click.command()
-@click.argument("replica", metavar="REPLICA")
+@click.argument("replica", metavar="[REPLICA]", required=False)
 @click.option(
     "--reason", default="", metavar="TEXT", help="Reason to record in the trainer and lighthouse logs."
 )
@@ -79,7 +82,7 @@ class DrainTarget(NamedTuple):
 @timeout_option
 def drain(
     *,
-    replica: str,
+    replica: str | None,
     reason: str,
     whole_job: bool,
     no_wait: bool,
@@ -91,23 +94,36 @@ def drain(
     """Stop a replica gracefully after its next step.
 
     The other replicas continue without losing a step. If the training script sets checkpoint_dir, the replica
-    saves a checkpoint and exits. Otherwise its training loop must check manager.should_stop(). Requires an
-    operator key.
+    saves a checkpoint and exits. Otherwise its training loop must check manager.should_stop(). Requires
+    --checkpoint-dir or an operator key.
+
+    With --checkpoint-dir and --whole-job, REPLICA is optional, and the job need not have replicas.
     """
-    name = parsed("REPLICA", parse_name, replica)
-    target = find(lighthouse, keys)
+    directory, timeout_s = click.get_current_context().meta.get(DIRECTORY_KEY), timeout_of(timeout)
+    if replica is None and not (whole_job and directory):
+        raise UsageError("name the REPLICA to stop, or pass --checkpoint-dir and --whole-job")
+    name = "" if replica is None else parsed("REPLICA", parse_name, replica)
+    target = operator_target(directory, timeout_s) if directory and not keys else find(lighthouse, keys)
     if target.keys is None:
         raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
-    timeout_s = timeout_of(timeout)
     wanted_job = parsed("--job", parse_name, job) if job else ""
+    if whole_job and directory:
+        training = _training_replicas(ask(target, wanted_job, timeout_s))
+        if not training and not wanted_job:
+            _stop_launchers(directory, target, reason, timeout_s, waits=not no_wait)
+            return
+        name = name or min(training, default="")
     snapshot, job_id, member = fetch_replica(target, name, wanted_job, timeout_s)
     (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
     if wanted.run is not None:
         raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
     scope = StopScope.JOB if whole_job else StopScope.GROUP
 
+    def current() -> Target:
+        return follow(directory, target) if directory else target
+
     def request_drain(replica: DrainTarget) -> None:
-        send_command(target, Drain(*replica, scope, reason), timeout_s)
+        send_command(current(), Drain(*replica, scope, reason), timeout_s)
 
     request_drain(DrainTarget(job_id, name, member.incarnation))
     who = (
@@ -120,9 +136,40 @@ def drain(
         living = [other for other in wanted.members if other.state <= MemberState.SUSPECT]
         ending = living if whole_job else [member]
         draining = [DrainTarget(job_id, other.replica_id, other.incarnation) for other in ending]
-        wait_for_drain(
-            dict.fromkeys(draining, snapshot.epoch), lambda: ask(target, job_id, timeout_s), request_drain
-        )
+        with _until_job_exits():
+            wait_for_drain(
+                dict.fromkeys(draining, snapshot.epoch),
+                lambda: ask(current(), job_id, timeout_s),
+                request_drain,
+            )
+
+
+def _training_replicas(snapshot: Snapshot) -> list[str]:
+    members = [member for job in snapshot.jobs if job.run is None for member in job.members]
+    return [member.replica_id for member in members if member.state <= MemberState.SUSPECT]
+
+
+def _stop_launchers(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:
+    """The request is repeated, because a lighthouse that takes over does not know it."""
+    request = Drain(ALL_LAUNCHERS, ALL_LAUNCHERS, Incarnation(0, 0), StopScope.JOB, reason)
+    send_command(target, request, timeout_s)
+    click.echo("All nodes will stop, as they do on SIGTERM")
+    with _until_job_exits():
+        while waits:
+            time.sleep(POLL_INTERVAL_S)
+            try:
+                send_command(follow(directory, target), request, timeout_s)
+            except LighthouseUnreachable:
+                follow(directory, target)
+                click.echo("The lighthouse does not respond; still waiting", err=True)
+
+
+@contextmanager
+def _until_job_exits() -> Iterator[None]:
+    try:
+        yield
+    except JobExited:
+        click.echo("The job has exited")
 
 
 def wait_for_drain(

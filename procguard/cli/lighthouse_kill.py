@@ -11,16 +11,28 @@ import json
 import click
 
 from procguard.admin.commands import kill_replica
+from procguard.admin.directory import operator_target
 from procguard.admin.query import find, parsed, timeout_of
 from procguard.env import parse_name
 
 
 def evict_replica(
-    replica_id: str, job: str, lighthouse: str | None, keys: str | None, timeout: str, *, json_wanted: bool
+    replica_id: str,
+    job: str,
+    lighthouse: str | None,
+    keys: str | None,
+    timeout: str,
+    *,
+    json_wanted: bool,
+    checkpoint_dir: str | None = None,
 ) -> None:
     """Run ``procguard kill`` against a lighthouse. The arguments are unparsed command-line values."""
     name = parsed("REPLICA", parse_name, replica_id)
-    target = find(lighthouse, keys)
+    target = (
+        operator_target(checkpoint_dir, timeout_of(timeout))
+        if checkpoint_dir and not keys
+        else find(lighthouse, keys)
+    )
     wanted_job = parsed("--job", parse_name, job) if job else ""
     job_id, member = kill_replica(target, name, wanted_job, timeout_of(timeout))
     if json_wanted:

@@ -213,7 +213,7 @@ def kill(
     The guard treats a killed worker as failed and recovers it. Use `procguard stop` to keep a worker stopped.
 
     Evicting a replica does not signal its process. The other replicas continue, and the evicted replica must
-    rejoin. Requires an operator key.
+    rejoin. Requires --checkpoint-dir or an operator key.
     """
     found = choose_guard(
         {"--guard": guard, "--config": config, "--socket": socket, "--signal": signal_name},
@@ -231,7 +231,10 @@ def kill(
     if len(names) > 1:
         raise UsageError(f"a lighthouse evicts one replica at a time, but {len(names)} were given")
     try:
-        evict_replica(names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted)
+        directory = click.get_current_context().meta.get(DIRECTORY_KEY)
+        evict_replica(
+            names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted, checkpoint_dir=directory
+        )
     except ProcGuardError as error:
         if lighthouse or lighthouse_env_is_set():
             raise

@@ -19,11 +19,13 @@ and the checkpoint transport.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Literal
 
 from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
+from procguard.client.job_key import find_job_key, key_for
 from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
@@ -38,6 +40,7 @@ from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
+from procguard.transport.zmq.keys import MemberKeys
 
 __all__ = ["Manager", "WorldSizeMode"]
 
@@ -171,6 +174,7 @@ class Manager(Replica):
             device_sums=device_sums,
         )
         self._stop_signals, scope = StopSignals(stop_signals), scope_of(stop_scope)
+        options = replace(options, keys=self._choose_keys(options))
         step_options = StepOptions(
             options.min_replica_size,
             use_async_quorum,
@@ -221,6 +225,13 @@ class Manager(Replica):
         """
         has_spares = self._options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
+
+    def _choose_keys(self, options: ManagerOptions, checkpoint_dir: str = "") -> MemberKeys | None:
+        settings, address = TrainerSettings.read(), options.lighthouse
+        if options.keys is None and (directory := checkpoint_dir or settings.checkpoint_dir):
+            timeout_s = options.connect_timeout.total_seconds()
+            return find_job_key(address, options.lighthouse_description, str(directory), settings, timeout_s)
+        return key_for(address, options.keys, settings)
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         return join(options, host, observer)

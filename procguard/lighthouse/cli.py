@@ -42,6 +42,7 @@ from procguard.system.logs import log_output
 from procguard.system.network.webhook import Webhook
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.signals import HELPER_STOP_SIGNAL, JOB_WIDE_SIGNALS
+from procguard.transport.zmq.job_keys import server_keys
 from procguard.transport.zmq.key_files import read_server
 from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from procguard.wire.codec import WIRE
@@ -124,8 +125,9 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
 @click.option("--quorum-tick-ms", type=int, hidden=True)
 @click.option("--failure-tick-ms", type=int, hidden=True)
 @click.option("--owner", nargs=2, default=("", ""), hidden=True)
+@click.option("--job-public-key", default="", hidden=True)
 @click.version_option(package_name="procguard")
-def main(config: Path | None, owner: tuple[str, str], **flags: object) -> None:
+def main(config: Path | None, owner: tuple[str, str], job_public_key: str, **flags: object) -> None:
     """Run the lighthouse, which detects replica failures and forms quorums.
 
     Each setting is also available as an environment variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2) and as a
@@ -137,18 +139,20 @@ def main(config: Path | None, owner: tuple[str, str], **flags: object) -> None:
         with ctrl_c.Interruptible(), log_output(settings.log_format, settings.log_level):
             if ticks:
                 logger.info("The lighthouse is event-driven: %s ignored", " and ".join(ticks))
-            _serve(settings, *owner)
+            _serve(settings, *owner, job_public_key)
     except ProcGuardError as error:
         raise _CannotStart(str(error)) from None
 
 
-def _serve(config: LighthouseConfig, owner: str, launch: str) -> None:
+def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: str) -> None:
     request_short_time_slice()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.
     gc.freeze()
     with contextlib.ExitStack() as stack:
         keys = read_server(config.keys) if config.keys else None
+        if job_public_key:
+            keys = server_keys(job_public_key)
         state = _open_state(config)
         if state:
             stack.callback(state.close)

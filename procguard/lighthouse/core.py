@@ -62,7 +62,7 @@ from procguard.wire.messages import (
     Regroup,
     Resync,
 )
-from procguard.wire.node_list_messages import LeaseUpdate, NodeListRequest
+from procguard.wire.node_list_messages import ALL_LAUNCHERS, LeaseUpdate, NodeListRequest
 from procguard.wire.outcome_messages import LaunchReport
 from procguard.wire.rendezvous_messages import NodeReport, StoreRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
@@ -206,6 +206,8 @@ class Core:
         handle = self._handlers.get(type(message))
         if handle is not None:
             handle(event.peer, message, now)
+        elif isinstance(message, Drain) and message.job_id == ALL_LAUNCHERS and event.operator:
+            self.node_list.stop_all(event.peer, message, event.operator)
         elif isinstance(message, (Kill, Drain)):
             self.members.operator_request(event.peer, message, event.operator, now)
         else:

@@ -25,9 +25,8 @@ from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
 from procguard.snapshots.storage.locations import BucketUrl, Location, storage_at
 from procguard.system.decoding import resolved
-from procguard.wire.lease_record import LeaseRecord
+from procguard.wire.lease_record import LEASE_DIRECTORY, LeaseRecord
 
-LEASE_DIRECTORY = ".procguard-lease"
 RECORDS_KEPT = 3
 HINT_INTERVAL = 300
 """The number of records between two writes of the hint, each of which leaves a version of that object."""
@@ -90,6 +89,11 @@ def free_space(directory: Location, token: str | None) -> None:
 
 def find_lighthouse(directory: Location) -> Address:
     """Return the address of the lighthouse of the job that uses ``directory``."""
+    return parse_address(find_lease(directory).address)
+
+
+def find_lease(directory: Location) -> LeaseRecord:
+    """Return the newest record. Raises ``LighthouseUnreachable`` unless it has a holder."""
     try:
         record = read_lease(directory)
     except OSError as error:
@@ -105,7 +109,7 @@ def find_lighthouse(directory: Location) -> Address:
         end = record.outcome
         how = f" (outcome: {end.outcome.name.lower()})" if end else ""
         raise LighthouseUnreachable(f"no job is running in {str(directory)!r}: the last one has exited{how}")
-    return parse_address(record.address)
+    return record
 
 
 def _newest(storage: Storage, numbers: list[int]) -> LeaseRecord | None:

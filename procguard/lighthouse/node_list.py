@@ -21,7 +21,7 @@ from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
 from procguard.lighthouse.regrouping import RankState, moves
 from procguard.lighthouse.rendezvous.run import Run
-from procguard.wire.messages import Incarnation, clipped
+from procguard.wire.messages import Drain, Incarnation, OperatorAnswer, OperatorResult, clipped
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest, Presence
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.rendezvous_messages import RunEnd
@@ -88,7 +88,7 @@ class NodeList:
         self._other_commands: set[str] = set()
         """The commands of other jobs that have tried to use the owner's port."""
         self._doubted_since: dict[str, float] = {}
-        self._directory = ""
+        self._directory = self._stop_request = ""
         self._number = self._grants = 0
         self._is_lease_lost = self._has_failure = False
         self._counted_at, self._counts = -inf, (0, 0, False)
@@ -127,6 +127,10 @@ class NodeList:
     def _is_forgotten(self, launcher: _Launcher) -> bool:
         return self._number - launcher.heard_number > RENEWALS_REMEMBERED
 
+    def stop_all(self, peer: bytes, drain: Drain, operator: str) -> None:
+        self._stop_request = clipped(f"{operator}: {drain.reason}" if drain.reason else operator)
+        self._outbox.send(peer, OperatorAnswer(drain.replica_id, drain.incarnation, OperatorResult.DONE))
+
     # --- ranks
 
     def request(self, peer: bytes, request: NodeListRequest, now: float) -> None:
@@ -142,7 +146,7 @@ class NodeList:
             else:
                 self._directory = self._directory or request.directory
                 if not self.is_retired and request.presence is not Presence.VISITING:
-                    answer = self._admit(answer, request, now)
+                    answer = self._admit(answer._replace(stop_request=self._stop_request), request, now)
                 answer = answer._replace(directory=self._directory, lease_number=self._number)
         present, ranked, has_successor = self._count(now)
         outcome = self._outcome(request.job_id, now)

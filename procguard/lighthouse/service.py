@@ -48,9 +48,11 @@ from procguard.lighthouse.events import (
 )
 from procguard.lighthouse.peer_levels import PeerLevels
 from procguard.transport.base import (
+    ANY_HOLDER,
     AllowListReloaded,
     DescriptorsLow,
     Frame,
+    GuestFrame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
@@ -62,7 +64,8 @@ from procguard.transport.base import (
 )
 from procguard.wire.codec import decode, encode, try_decode
 from procguard.wire.legacy import is_legacy, reject_legacy
-from procguard.wire.messages import Heartbeat, Hello, notice_topic
+from procguard.wire.messages import Drain, Heartbeat, Hello, Kill, notice_topic
+from procguard.wire.node_list_messages import NodeListRequest, Presence
 from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import SnapshotRequest
 
@@ -224,6 +227,8 @@ class Service:
             if message is None or not self._negotiate(inbound, message, now):
                 return False
             operator = inbound.operator if type(inbound) is OperatorFrame else ""
+            if operator == ANY_HOLDER and isinstance(message, (Kill, Drain)):
+                operator = message.sender or operator
             self._step(MessageReceived(inbound.peer, message, operator), now)
             return type(message) is Heartbeat
         elif type(inbound) is OneWayFrame:
@@ -232,6 +237,8 @@ class Service:
             if type(message) is Heartbeat:
                 self._step(MessageReceived(NO_PEER, message), now)
                 return True
+        elif type(inbound) is GuestFrame:
+            self._receive_from_guest(inbound, now)
         elif type(inbound) is Subscribed:
             self._step(TopicSubscribed(inbound.topic), now)
         elif type(inbound) is Unsubscribed:
@@ -249,6 +256,17 @@ class Service:
             self._refused.clear()
             logger.warning("%s", inbound.text)
         return False
+
+    def _receive_from_guest(self, frame: GuestFrame, now: float) -> None:
+        """Pass on only the requests that change nothing."""
+        message = self._decoded(frame.payload, now)
+        if type(message) is SnapshotRequest:
+            self._levels.record(frame.peer, message)
+            self._step(MessageReceived(frame.peer, message), now)
+        elif type(message) is NodeListRequest and message.presence is Presence.VISITING:
+            self._step(MessageReceived(frame.peer, message._replace(rank=None, directory="")), now)
+        elif message is not None:
+            self._counters["requests without the job key"] += 1
 
     def _negotiate(self, frame: Frame | OperatorFrame, message: Message, now: float) -> bool:
         """Record the sender's protocol version, and return False if that version is unsupported."""

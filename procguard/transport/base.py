@@ -18,6 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
+ANY_HOLDER = "a holder of the job key"
+"""The ``OperatorFrame.operator`` of a key that all users of a job share."""
+
 
 class Frame(NamedTuple):
     """A frame received on a request connection. Replies are addressed to ``peer``."""
@@ -38,6 +41,13 @@ class OperatorFrame(NamedTuple):
     peer: bytes
     payload: bytes
     operator: str
+
+
+class GuestFrame(NamedTuple):
+    """A frame from a client without the job key, which may only read the status."""
+
+    peer: bytes
+    payload: bytes
 
 
 class Subscribed(NamedTuple):
@@ -85,6 +95,7 @@ Inbound = (
     Frame
     | OneWayFrame
     | OperatorFrame
+    | GuestFrame
     | Subscribed
     | Unsubscribed
     | HandshakeFailed

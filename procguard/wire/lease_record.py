@@ -9,6 +9,9 @@ from msgspec import Meta, Struct
 from procguard.wire.messages import EPOCH_MAX, Text, UInt63
 from procguard.wire.outcome_messages import OutcomeView
 
+LEASE_DIRECTORY = ".procguard-lease"
+JOB_KEY_FILE = f"{LEASE_DIRECTORY}/job.key"
+
 
 class LeaseRecord(Struct, frozen=True):
     """One renewal, takeover or release of the lease. The record with the highest number counts."""
@@ -32,3 +35,5 @@ class LeaseRecord(Struct, frozen=True):
     inode: int = 0
     """The inode of the lease's directory. A copy of the directory has another, and may not be shared."""
     version: int = 1
+    key: Text = ""
+    """The public part of the job key, or empty if the lighthouse admits any client."""

@@ -12,6 +12,9 @@ from typing import NamedTuple
 from procguard.wire.messages import Incarnation, Name, Seconds, Text, UInt63, optional_fields
 from procguard.wire.outcome_messages import OutcomeView
 
+ALL_LAUNCHERS = "procguard/launchers"
+"""As the job ID of a ``Drain``, it stops every launcher as SIGTERM would."""
+
 
 class Presence(IntEnum):
     PRESENT = 0
@@ -68,7 +71,7 @@ class LeaseUpdate(NamedTuple):
     """Whether another launcher has taken the lease."""
 
 
-@optional_fields("is_other_job")
+@optional_fields("is_other_job", "stop_request")
 class NodeListAnswer(NamedTuple):
     epoch: UInt63
     owner: Text
@@ -93,3 +96,5 @@ class NodeListAnswer(NamedTuple):
     """How the job has ended, or None if it has not."""
     is_other_job: bool = False
     """Whether the ``problem`` is that the launcher may belong to another job."""
+    stop_request: Text = ""
+    """If all launchers must stop, the operator who has requested that, and the reason."""

@@ -99,7 +99,7 @@ class LaunchReport(NamedTuple):
     """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 
 
-@optional_fields()
+@optional_fields("remarks")
 class LaunchStatus(NamedTuple):
     """The lighthouse's reply to a ``LaunchReport``."""
 
@@ -112,3 +112,5 @@ class LaunchStatus(NamedTuple):
     """The groups that the launcher must stop, because the job has ended and no longer needs them."""
     other_groups_running: bool = False
     """Whether groups on other nodes are still running."""
+    remarks: tuple[Text, ...] = ()
+    """Lines for the console about what others have done to the job. A launcher logs each once."""

@@ -6,9 +6,9 @@ import signal
 from typing import Any, cast
 
 from procguard.agent.discovery.embedded_lighthouse import RESTART_DELAY_S
+from procguard.agent.discovery.hosting_thread import LINGER_S
 from procguard.agent.link import Progress
 from procguard.agent.node import machine
-from procguard.agent.node.launcher import LINGER_S
 from procguard.agent.node.loop import Reporter
 from procguard.agent.plan import GroupPlacement, JobPlan
 from procguard.client.departure import read_departure

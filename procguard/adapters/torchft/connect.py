@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from procguard.adapters.torchft.messages import GroupDescription
+from procguard.client.job_key import key_for
 from procguard.client.manager import join
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
@@ -46,7 +47,7 @@ def make_endpoint(address: str, replica_id: str = "") -> Endpoint:
     found = TrainerSettings.read()
     parsed = parse_address(address)
     keys = member_keys(found.keys, replica_id.partition(":")[0])  # torchft's replica IDs are "name:uuid"
-    return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, keys)
+    return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, key_for(parsed, keys, found))
 
 
 def become_member(

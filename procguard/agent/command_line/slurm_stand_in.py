@@ -21,8 +21,9 @@ from procguard.agent.command_line import slurm
 from procguard.agent.discovery.hosting import LAPSED_S, RENEW_S
 from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.exit_codes import SIGNAL_BASE, STOPPED
-from procguard.lighthouse.lease import LEASE_DIRECTORY, RECORD_BYTES_MAX, read_lease
+from procguard.lighthouse.lease import RECORD_BYTES_MAX, read_lease
 from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.wire.lease_record import LEASE_DIRECTORY
 
 _log = logging.getLogger(__name__)
 

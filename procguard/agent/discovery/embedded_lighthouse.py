@@ -1,7 +1,6 @@
 """Runs a lighthouse as a child of a launcher, for jobs that do not specify one.
 
-As with torchrun's store, any client that can reach the port can join the job. On an untrusted network, run
-your own lighthouse with authentication keys.
+Without a job key, any client that can reach the port can join the job, as with torchrun's store.
 """
 
 from __future__ import annotations
@@ -15,13 +14,14 @@ from subprocess import DEVNULL
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, TypeVar
 
-from procguard.admin.query import Observer, read_snapshot
+from procguard.admin.query import Observer, read_snapshot, reading_keys
 from procguard.env import PORT_MAX, Address
 from procguard.errors import SignalException, UsageError
 from procguard.lighthouse.epoch_file import EpochFile
 from procguard.system.helper_process import HelperProcess
 from procguard.system.network.addresses import LOOPBACK, is_loopback, reachable_address, resolve
 from procguard.system.signals import HELPER_STOP_SIGNAL
+from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport, answered_over_ipv6
 from procguard.wire.codec import try_decode
 from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest, Presence
@@ -82,13 +82,16 @@ class EmbeddedLighthouse:
         owner: this launcher's token.
         launch: the settings that the job's other launchers must have.
         after_epoch: the epoch of the lighthouse that this one succeeds, or 0 for a new job.
+        keys: the job key, or None to admit any client.
 
     Raises:
         UsageError: The lighthouse cannot be started.
     """
 
-    def __init__(self, ports: PortPair, owner: str, launch: str, after_epoch: int = 0) -> None:
-        self.ports = ports
+    def __init__(
+        self, ports: PortPair, owner: str, launch: str, after_epoch: int = 0, keys: MemberKeys | None = None
+    ) -> None:
+        self.ports, self.keys = ports, keys
         self._address = Address({"0.0.0.0": LOOPBACK, "::": "::1"}.get(ports.bind, ports.bind), ports.port)
         with ExitStack() as stack:
             try:
@@ -100,6 +103,7 @@ class EmbeddedLighthouse:
                     "procguard.lighthouse.cli",
                     *("--port", str(ports.port), "--bind", ports.bind, "--insecure", "--http-port", "0"),
                     *("--log-level", "warning", "--state-dir", directory.name, "--owner", owner, launch),
+                    *(("--job-public-key", keys.public) if keys else ()),
                     stdout=DEVNULL,
                     stderr=log,
                 )
@@ -111,10 +115,12 @@ class EmbeddedLighthouse:
             self._stack = stack.pop_all()
 
     @classmethod
-    def on_new_ports(cls, ports: PortPair, owner: str, launch: str) -> EmbeddedLighthouse:
+    def on_new_ports(
+        cls, ports: PortPair, owner: str, launch: str, keys: MemberKeys | None = None
+    ) -> EmbeddedLighthouse:
         """Start a job's first lighthouse, and release ``ports`` if that fails."""
         try:
-            return cls(ports, owner, launch)
+            return cls(ports, owner, launch, keys=keys)
         except BaseException:
             ports.close()
             raise
@@ -140,7 +146,7 @@ class EmbeddedLighthouse:
 
     def _wait_until_listening(self, owner: str, log: BinaryIO) -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
-        while (answer := visit(self._address, 10 * POLL_S)) is None or answer.owner != owner:
+        while (answer := visit(self._address, 10 * POLL_S, self.keys)) is None or answer.owner != owner:
             if self._helper.process.poll() is not None or time.monotonic() > deadline:
                 log.seek(0)
                 *_, why = log.read().decode(errors="replace").strip().split("Error: ")
@@ -154,13 +160,15 @@ class EmbeddedLighthouse:
         )
 
 
-def visit(address: Address, timeout_s: float, **fields: str | int) -> NodeListAnswer | None:
+def visit(
+    address: Address, timeout_s: float, keys: MemberKeys | None = None, **fields: str | int
+) -> NodeListAnswer | None:
     """Find out whose lighthouse listens at ``address``. ``fields`` are those of a ``NodeListRequest``."""
 
     def read(frame: bytes) -> NodeListAnswer | None:
         return message if isinstance(message := try_decode(frame), NodeListAnswer) else None
 
-    return _request(address, _VISIT._replace(**fields), read, timeout_s)  # type: ignore[arg-type]
+    return _request(address, _VISIT._replace(**fields), read, timeout_s, keys)  # type: ignore[arg-type]
 
 
 def warn_off(address: Address, launch: str, command: str) -> None:
@@ -225,9 +233,16 @@ def _snapshot(address: Address, job_id: str, timeout_s: float) -> Snapshot | Non
 
 
 def _request(
-    address: Address, message: Message, read: Callable[[bytes], T | None], timeout_s: float
+    address: Address,
+    message: Message,
+    read: Callable[[bytes], T | None],
+    timeout_s: float,
+    keys: MemberKeys | None = None,
 ) -> T | None:
     if _is_ipv6_only(address.host):  # the transport would try IPv4 for longer than the timeout
         answered_over_ipv6[address.host, address.port] = True
-    with closing(Observer(ZmqMemberTransport(address.host, address.port, follows_moves=False))) as observer:
+    transport = ZmqMemberTransport(
+        address.host, address.port, reading_keys(address, keys), follows_moves=False
+    )
+    with closing(Observer(transport)) as observer:
         return observer.request(message, read, timeout_s)

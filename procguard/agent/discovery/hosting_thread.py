@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import select
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -24,6 +25,7 @@ from procguard.admin.query import Observer
 from procguard.agent.discovery import hosting
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.discovery.hosting import Hosting, Settings
+from procguard.agent.discovery.lease_key import LeaseKey
 from procguard.agent.plan import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
@@ -35,10 +37,11 @@ from procguard.snapshots.storage.failures import may_pass
 from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
-from procguard.system.network.addresses import reachable_address
+from procguard.system.network.addresses import LOOPBACK, reachable_address
 from procguard.system.threads import JobThread
 from procguard.system.wakeup import Wakeup
 from procguard.transport import address_file
+from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import try_decode
 from procguard.wire.node_list_messages import NodeListAnswer, Presence
@@ -50,6 +53,12 @@ _log = logging.getLogger(__name__)
 JOB_KEY_VARIABLE = "PROCGUARD_JOB_KEY"
 RECONNECT_S, UNUSED_S = 1.5, 5.0
 CLOSE_TIMEOUT_S = 3.0
+LINGER_S = 2.0
+"""How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
+OPEN_TO_ALL = (
+    "Any process that can reach the lighthouse can join this job. A new job admits only its own nodes if "
+    "they meet in --checkpoint-dir, without --master-addr or --rdzv-endpoint"
+)
 POLL_S = 0.05
 _OUTCOMES: dict[JobOutcome, Outcome] = {
     JobOutcome.FINISHED: "finished",
@@ -95,6 +104,10 @@ class HostingThread:
             fixed_address.port + 2 * can_bind(fixed_address.host) if fixed_address else first_port
         )
         self._ports = lighthouse.ports if lighthouse else None
+        # With a fixed address, the nodes need not share the directory, and so cannot get a key from it.
+        self._key = LeaseKey(lighthouse.keys if lighthouse else None, is_final=fixed_address is not None)
+        self._connected_with = self._key.keys
+        self._is_stop_requested = self._has_key_file = False
         self._addresses: list[Address] = []
         self._connections: dict[Address, tuple[Observer, float]] = {}
         self._is_closed = False
@@ -118,6 +131,20 @@ class HostingThread:
         self._thread = threading.Thread(target=self._run, name="procguard-hosting", daemon=True)
         self._thread.start()
 
+    @property
+    def keys(self) -> MemberKeys | None:
+        """The job key, or None if the job is open. Valid once this launcher has joined."""
+        return self._key.keys
+
+    @property
+    def key_file(self) -> str:
+        """The workers' ``PROCGUARD_KEYS``. It is on this node, so that a hung directory delays no restart."""
+        return str(self._files / "job.key") if self.keys else ""
+
+    @property
+    def is_open_to_network(self) -> bool:
+        return self.keys is None and self._ports is not None and self._ports.bind != LOOPBACK
+
     def wait_until_joined(self, pause: Callable[[float], None] = time.sleep) -> Address:
         """Return the lighthouse's address once this launcher is part of the job.
 
@@ -125,7 +152,7 @@ class HostingThread:
             UsageError: the address, the directory or the node rank belongs to another job.
             LighthouseUnreachable: the wait timed out.
         """
-        while not (self.state.has_joined and self.state.address in self._addresses):
+        while not (self._has_key_file and self.state.address in self._addresses):
             self.check()
             pause(POLL_S)
         if not self._settings.is_alone:
@@ -135,7 +162,7 @@ class HostingThread:
         address = self._addresses[-1]
         if self.node_count:
             job_id = self._settings.job_id or self.state.job
-            self.recorder.follow(partial(ZmqMemberTransport, address.host, address.port), job_id)
+            self.recorder.follow(partial(ZmqMemberTransport, address.host, address.port, self.keys), job_id)
         return address
 
     def check(self) -> None:
@@ -150,6 +177,7 @@ class HostingThread:
         try:
             self.recorder.finish(_OUTCOMES.get(self.state.outcome.outcome) if self.state.outcome else None)
             self._post(partial(self.state.leave, presence))
+            linger_s = max(linger_s, LINGER_S * self._is_stop_requested)
             deadline = time.monotonic() + (linger_s if self.state.is_serving else 0.0)
             while time.monotonic() < deadline:
                 time.sleep(POLL_S)
@@ -192,12 +220,18 @@ class HostingThread:
 
     def _turn(self, now: float) -> None:
         self._handle_events(now)
+        if (keys := self._key.keys) is not self._connected_with:
+            self._connected_with = keys
+            while self._connections:
+                self._connections.popitem()[1][0].close()
         for address, (observer, used_at) in list(self._connections.items()):
             for message in observer.receive(try_decode):
                 if isinstance(message, NodeListAnswer):
                     self.state.receive(address, message, now)
             if now - used_at > UNUSED_S:
                 self._connections.pop(address)[0].close()
+        self._key.is_final |= self.state.has_joined
+        self._obey_stop_request()
         with suppress(OSError):
             self.state.directory_named(os.fsdecode(self._report.read_bytes()))
         for effect in self.state.step(now):
@@ -207,6 +241,13 @@ class HostingThread:
         if self.state.error is not None and (on_error := self.on_error) is not None:
             self.on_error = None
             on_error(self.state.error)
+
+    def _obey_stop_request(self) -> None:
+        answer = self.state.answer
+        if answer is not None and answer.stop_request and not (self._is_stop_requested or self._is_closed):
+            self._is_stop_requested = True
+            _log.warning("Stopping the job at the request of %s", printable(answer.stop_request))
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def _handle_events(self, now: float) -> None:
         while not self._inbox.empty():
@@ -233,6 +274,10 @@ class HostingThread:
                 address_file.encode_addresses((each.host, each.port) for each in addresses),
             )
             self._addresses = addresses
+        if self.state.has_joined:
+            if self.keys and not os.path.exists(self.key_file):
+                replace_file(self.key_file, self.keys.to_text().encode())
+            self._has_key_file = True
         if not ready.exists() and self.state.may_train(now):
             ready.touch()
 
@@ -255,7 +300,8 @@ class HostingThread:
             observer = self._connections[address][0]
         else:
             observer = Observer(
-                ZmqMemberTransport(address.host, address.port, follows_moves=False), RECONNECT_S
+                ZmqMemberTransport(address.host, address.port, self._connected_with, follows_moves=False),
+                RECONNECT_S,
             )
         self._connections[address] = observer, now
         observer.send(message)
@@ -269,12 +315,19 @@ class HostingThread:
             if record is not None and not record.address:
                 self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
                 record = replace(record, address=str(Address(self._host, self._ports.port)))
-            newest = append_lease(directory, record) if record else read_lease(directory, effect.known)
+            if record is None:
+                newest = read_lease(directory, effect.known)
+            else:
+                newest = append_lease(directory, replace(record, key=self._key.public_for(record)))
+            if newest is not None and newest.launch == self._settings.launch:
+                self._key.follow(directory, newest)
         except (OSError, ValueError, UsageError) as error:
             text = getattr(error, "strerror", "") or str(error)
             self._post(partial(self.state.storage_failed, text, may_pass=may_pass(error)))
             return
         self._post(partial(self.state.stored, newest))
+        if record and newest and newest.holder == record.holder and not newest.is_released:
+            self._key.store(directory, newest.number)
         if newest is not None and not (newest.is_released or self._settings.is_alone or self._is_closed):
             self._reserved_in = directory
             reserve_space(directory, self._settings.token)
@@ -294,7 +347,9 @@ class HostingThread:
             self.lighthouse.close()
         try:
             settings = self._settings
-            self.lighthouse = EmbeddedLighthouse(self._ports, settings.token, settings.launch, after_epoch)
+            self.lighthouse = EmbeddedLighthouse(
+                self._ports, settings.token, settings.launch, after_epoch, self.keys
+            )
         except ProcGuardError as error:
             self.lighthouse = None
             self._post(partial(self.state.lighthouse_failed, str(error)))

@@ -35,7 +35,7 @@ from procguard.agent.discovery.embedded_lighthouse import (
 )
 from procguard.agent.discovery.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Route
 from procguard.agent.discovery.hosting import CONFLICT_S, DEPENDS_ON_NODE_0, Settings
-from procguard.agent.discovery.hosting_thread import HostingThread
+from procguard.agent.discovery.hosting_thread import OPEN_TO_ALL, HostingThread
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
@@ -104,6 +104,8 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         if not is_shared:
             hosting, fixed_address = _find_or_host(plan, route, found.join_timeout_s, link, stack)
             lighthouse = hosting.wait_until_joined() if hosting else fixed_address
+            if hosting and hosting.is_open_to_network:
+                link.console.remark(OPEN_TO_ALL)
             source = "--rdzv-endpoint" if plan.rdzv_endpoint else "--master-addr and --master-port"
             if route.mode is Mode.DIRECTORY and hosting:
                 source, run_id = "--checkpoint-dir", plan.run_id or hosting.state.job
@@ -128,7 +130,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,
             waits_as_spare=route.mode is Mode.DIRECTORY or plan.is_rank_assigned,
-            environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
+            environ=environment if is_shared else {KEYS_VARIABLE: hosting.key_file if hosting else ""},
         )
         stack.callback(rendezvous.leave)
         if hosting is not None:

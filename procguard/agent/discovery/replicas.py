@@ -17,6 +17,7 @@ from procguard.agent.discovery.embedded_lighthouse import (
 )
 from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
 from procguard.agent.discovery.hosting_thread import HostingThread
+from procguard.agent.discovery.lease_key import single_node_key
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.options import DEFAULT_JOB
 from procguard.env import LIGHTHOUSE_PORT, Address
@@ -101,4 +102,5 @@ def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLi
             f"cannot start the job's lighthouse: port {port} or {port + 1} is in use. Choose "
             "another --master-port on all nodes, or use a running lighthouse with --rdzv-endpoint HOST:PORT."
         ) from None
-    return EmbeddedLighthouse.on_new_ports(ports, settings.token, settings.launch)
+    keys = single_node_key() if is_alone and plan.checkpoint_dir else None
+    return EmbeddedLighthouse.on_new_ports(ports, settings.token, settings.launch, keys)

@@ -129,7 +129,7 @@ def group_variables(
 ) -> dict[str, str]:
     """Return the environment overrides for one group's agent. ProcGuard treats an empty value as unset."""
     cleared = ["REPLICA_ID", health_port.PORT_ENV_VAR]
-    if plan.external_lighthouse is None:  # a lighthouse that procguard-run starts does not use encryption
+    if plan.external_lighthouse is None:  # the user's keys are for another lighthouse
         cleared.append("PROCGUARD_KEYS")
     variables = {name: "" for name in cleared if name in inherited} | {
         **plan_variables(plan),
@@ -139,6 +139,8 @@ def group_variables(
         "REPLICA_GROUP_ID": str(placement.replica),
         "NUM_REPLICA_GROUPS": str(plan.replicas),
     }
+    if plan.key_file:
+        variables["PROCGUARD_KEYS"] = plan.key_file
     if len(plan.placements) > 1:
         variables["OMP_NUM_THREADS"] = inherited.get("OMP_NUM_THREADS", "1")
         if placement.gpus:

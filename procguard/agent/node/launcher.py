@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from queue import Empty, Queue
 
-from procguard.agent.discovery.hosting_thread import POLL_S, HostingThread, recording
+from procguard.agent.discovery.hosting_thread import LINGER_S, OPEN_TO_ALL, POLL_S, HostingThread, recording
 from procguard.agent.discovery.replicas import finished_outcome, has_finished, start_hosting
 from procguard.agent.group.loop import handled_signals
 from procguard.agent.node.group_thread import group_variables
@@ -43,8 +43,6 @@ from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 
 _log = logging.getLogger(__name__)
 
-LINGER_S = 2.0
-"""How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
 
 Pause = Callable[[float], None]
 
@@ -96,9 +94,16 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
             ignored: set[int] = set()
             with _interruptible(plan, ignored.add) as pause:
                 address, name = hosting.wait_until_joined(pause_unless_late), hosting.state.job
+                if hosting.is_open_to_network and console.recorder is None:
+                    console.remark(OPEN_TO_ALL)
                 console.recorder = hosting.recorder
                 _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
-                plan = replace(plan, run_id=plan.run_id or name, launch_id=plan.launch_id or name)
+                plan = replace(
+                    plan,
+                    run_id=plan.run_id or name,
+                    launch_id=plan.launch_id or name,
+                    key_file=hosting.key_file,
+                )
                 console.has_left = True  # a stop signal does not end the job while this node has no rank
                 rank = _wait_for_rank(
                     hosting, pause, partial(_start_standbys, plan, address, standbys, stack)
@@ -148,7 +153,9 @@ def _run_groups(
     standbys: Sequence[Standby] = (),
 ) -> int | None:
     with ExitStack() as stack:
-        transport = ZmqMemberTransport(address.host, address.port, _load_keys(plan))
+        transport = ZmqMemberTransport(
+            address.host, address.port, hosting.keys if hosting else _load_keys(plan)
+        )
         reporter = stack.enter_context(closing(Reporter(transport)))
         return NodeLoop(plan, console, address, stack, standbys).run(reporter, hosting)
 
@@ -206,9 +213,7 @@ def _interruptible(
 
 
 def _load_keys(plan: JobPlan) -> MemberKeys | None:
-    """Load the keys for authenticating to the lighthouse. A single-node job may run without them."""
-    if plan.external_lighthouse is None:  # an embedded lighthouse does not use authentication
-        return None
+    """Load the keys for authenticating to an external lighthouse. A single-node job may run without them."""
     path = TrainerSettings.read().keys
     for placement in plan.placements:
         with suppress(ConfigError):

@@ -148,6 +148,7 @@ class NodeMachine:
         self._suspensions = SuspensionDetector(now)
         self._signal: int | None = None
         self._lost_steps_at_start = self._lost_steps_logged = 0
+        self._remarks: tuple[str, ...] = ()
         self._log_late_at: float | None = None
         self._has_logged_unjoined = self._prepared_nothing = False
         self.has_forwarded_signal = False
@@ -239,6 +240,9 @@ class NodeMachine:
                 self._lost_steps_logged = view.lost_steps
             yield from self._log_late_groups(view, now)
             yield from self._log_unjoined_groups(view)
+        if self._status is not None:
+            yield from (Log(text) for text in self._status.remarks if text not in self._remarks)
+            self._remarks = self._status.remarks
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._step_group(name, group, status, now)

@@ -21,11 +21,11 @@ from msgspec.structs import replace
 from procguard.agent.plan import digest
 from procguard.agent.workers.preload_plan import NodeImports
 from procguard.env import TrainerSettings
-from procguard.lighthouse.lease import LEASE_DIRECTORY
 from procguard.snapshots.storage.locations import locate
 from procguard.system.decoding import resolved
 from procguard.system.files import opened, write_all
 from procguard.system.threads import start_thread
+from procguard.wire.lease_record import LEASE_DIRECTORY
 
 _log = logging.getLogger(__name__)
 

@@ -95,6 +95,8 @@ def connect(
         waits_as_spare=waits_as_spare,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
+    if settings.keys and not is_shared:
+        worker_environment["PROCGUARD_KEYS"] = str(settings.keys)
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
 
 

@@ -16,6 +16,7 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Member
 from procguard.lighthouse.outcome.launch import UNRESPONSIVE_GRACE_S, Launch, Node
 from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord, deciders, has_succeeded
+from procguard.lighthouse.outcome.remarks import remarks
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
 
 
@@ -80,9 +81,8 @@ class Launchers:
             and len(launch.notified_groups) < GROUPS_KEPT_MAX
         ):
             launch.notified_groups.update([(report.node_rank, group.group) for group in report.groups])
-        self._outbox.send(
-            peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
-        )
+        status = LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
+        self._outbox.send(peer, status._replace(remarks=remarks(launch.members.values(), report.replicas)))
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch[Member] | None:
         """Return the launch that a launcher belongs to, or None if that cannot be decided yet.

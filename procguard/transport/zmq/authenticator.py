@@ -20,6 +20,8 @@ from procguard.transport.zmq.keys import KeyIdentity, KeyLookup, fingerprint
 from procguard.transport.zmq.sockets import Context, Socket
 
 ENDPOINT = "inproc://zeromq.zap.01"
+GUEST_DOMAIN = b"procguard-guests"
+"""The ZAP domain of a socket that also accepts unlisted keys."""
 _REQUEST_PARTS = 7
 _NOBLOCK = int(zmq.NOBLOCK)
 
@@ -51,11 +53,11 @@ class Authenticator:
                 version, request_id = (*request, b"", b"")[:2]
                 asked = len(request) == _REQUEST_PARTS and request[5] == b"CURVE"
                 public = request[6].hex() if asked else ""
-                listed = self._look_up(public)
-                status, text = (b"200", b"") if listed else (b"400", b"key not listed")
-                user = public.encode() if listed else b""
+                is_admitted = self._look_up(public) or (asked and request[2] == GUEST_DOMAIN)
+                status, text = (b"200", b"") if is_admitted else (b"400", b"key not listed")
+                user = public.encode() if is_admitted else b""
                 self.socket.send_multipart([version, request_id, status, text, user, b""], _NOBLOCK)
-                if not listed:
+                if not is_admitted:
                     address = request[3].decode("ascii", "replace") if len(request) > 3 else "?"
                     refused.append(RefusedKey(fingerprint(public), address))
         return refused

@@ -15,10 +15,12 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 
 import zmq
 
-from procguard.transport.zmq.keys import VARIABLE, MemberKeys, fingerprint
+from procguard.transport.zmq.job_keys import new_guest_key
+from procguard.transport.zmq.keys import VARIABLE, MemberKeys, fingerprint, has_curve
 from procguard.transport.zmq.sockets import (
     CLIENT,
     HANDSHAKE_MS,
@@ -122,6 +124,37 @@ class HandshakeTracker:
         return "it may not be a ProcGuard client"
 
 
+class Access(Enum):
+    """What a server requires of its clients."""
+
+    UNKNOWN = auto()
+    OPEN = auto()
+    JOB_KEY = auto()
+    OTHER = auto()
+
+
+def probe_access(host: str, port: int) -> Access:
+    """The first probe has no key, so an open server logs no failed handshake."""
+    with suppress(OSError, UnicodeError):
+        found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+        for address in sorted({str(each[4][0]) for each in found}, key=lambda each: ":" in each):
+            outcome = _probe_handshake(address, port, None)
+            if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                return Access.OPEN
+            if outcome not in _NO_RESPONSE:
+                return _probe_as_guest(address, port)
+    return Access.UNKNOWN
+
+
+def _probe_as_guest(address: str, port: int) -> Access:
+    if not has_curve():
+        return Access.OTHER
+    outcome = _probe_handshake(address, port, new_guest_key())
+    if outcome in _NO_RESPONSE:
+        return Access.UNKNOWN
+    return Access.JOB_KEY if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED else Access.OTHER
+
+
 def diagnose_connection(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
     """Probe the server for a key or version mismatch, and describe it. Returns "" if there is none.
 
@@ -129,6 +162,13 @@ def diagnose_connection(host: str, port: int, keys: MemberKeys | None, *, is_lig
     answers version queries.
     """
     mechanism, address = _probe_mechanism(host, port)
+    if mechanism == _WITH_KEYS and is_lighthouse and _probe_as_guest(address, port) is Access.JOB_KEY:
+        # Only the job key can subscribe to the notifications.
+        if keys is not None and _probe_handshake(address, port + 1, keys) == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            return ""
+        return (
+            f"it admits only its own job; set checkpoint_dir or {VARIABLE} to that job's checkpoint directory"
+        )
     if mechanism == _WITH_KEYS and keys is None:
         return f"the server requires authentication; set {VARIABLE} to a key file created by `procguard keys`"
     if mechanism == _WITHOUT_KEYS and keys is not None:
@@ -190,7 +230,7 @@ def _probe_mechanism(host: str, port: int) -> tuple[bytes, str]:
     return greeting[_MECHANISM].rstrip(b"\0"), address
 
 
-def _probe_handshake(address: str, port: int, keys: MemberKeys) -> int:
+def _probe_handshake(address: str, port: int, keys: MemberKeys | None) -> int:
     """Attempt a handshake and return its first monitor event, or 0 on timeout."""
     with _probe_socket(address, keys) as dealer:
         monitor = dealer.get_monitor_socket(_OUTCOMES)
@@ -206,8 +246,10 @@ def _probe_handshake(address: str, port: int, keys: MemberKeys) -> int:
             dealer.disable_monitor()
 
 
+_NO_RESPONSE = (0, zmq.EVENT_CONNECT_RETRIED)
 _OUTCOMES = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_CONNECT_RETRIED
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH

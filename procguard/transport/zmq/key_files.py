@@ -24,9 +24,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import zmq
-from zmq.utils import z85
-
 from procguard.errors import ConfigError, UsageError
 from procguard.system.files import locked_folder, replace_file
 from procguard.transport.zmq.keys import (
@@ -39,9 +36,12 @@ from procguard.transport.zmq.keys import (
     MemberKeys,
     ServerKeys,
     is_key,
+    new_pair,
     parse_key_fields,
+    public_key_of,
     require_curve,
 )
+from procguard.wire.lease_record import JOB_KEY_FILE
 
 LIGHTHOUSE_FILE = "lighthouse.key"
 ALLOWED_FILE = "allowed"
@@ -78,7 +78,7 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
             f"{directory}: already exists; choose a new directory, or add a member with `procguard keys add "
             f"{directory} NAME`"
         )
-    public, secret = _new_pair()
+    public, secret = new_pair()
     with _as_config_error(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
@@ -117,7 +117,7 @@ def add_key(directory: Path, identity: KeyIdentity) -> Path:
                 f"{identity.name}: already has a key; to replace it, first run `procguard keys revoke "
                 f"{directory} {identity.name}`"
             )
-        public, secret = _new_pair()
+        public, secret = new_pair()
         keys = MemberKeys(str(path), identity, public, secret, server)
         _write_new(path, keys.to_text())
         try:
@@ -146,11 +146,6 @@ def _check_name(name: str) -> None:
             f"{name[:100]!r} is not a valid key name; use up to 100 letters, digits, dots, hyphens, or "
             "underscores"
         )
-
-
-def _new_pair() -> tuple[str, str]:
-    public, secret = zmq.curve_keypair()
-    return z85.decode(public).hex(), z85.decode(secret).hex()
 
 
 def _write_new(path: Path, text: str) -> None:
@@ -200,20 +195,23 @@ def read_server(directory: Path) -> ServerKeys:
 def read_member(path: Path) -> MemberKeys:
     """Read a member's or an operator's key file. Raises ``ConfigError``."""
     require_curve()
-    text = _read_secret(path)
+    # A job key is readable by all users who can write to its checkpoint directory.
+    text = _read(path, KEY_FILE_BYTES_MAX, 0, "") if path.match(JOB_KEY_FILE) else _read_secret(path)
     keys = MemberKeys.from_text(text, str(path))
     _check_pair(keys.public, parse_key_fields(text, str(path), CLIENT_KEY_FIELDS)["secret"], path)
     return keys
 
 
 def find_member(path: Path, name: str) -> Path:
-    """Return the named member's key file if ``path`` is a key directory, or else ``path`` itself."""
+    """Return the member's key file if ``path`` is a key or checkpoint directory, or else ``path`` itself."""
     found = path / ROLE_DIRECTORIES[MEMBER] / f"{name}{SUFFIX}"
     with _as_config_error(path):
         if not path.is_dir():
             return path
         if _NAME.fullmatch(name) and found.exists():
             return found
+        if (path / JOB_KEY_FILE).exists():
+            return path / JOB_KEY_FILE
     named = [f"{path}: has no key for replica_id {name!r}"]
     names = _names_in(path / ROLE_DIRECTORIES[MEMBER])
     named.append(
@@ -240,6 +238,8 @@ def find_interactive_key(path: Path) -> Path:
                 f"{path}: contains keys of several operators ({', '.join(names)}); specify your key file, "
                 f"such as {path / subdirectory / names[0]}{SUFFIX}"
             )
+    if os.path.exists(path / JOB_KEY_FILE):
+        return path / JOB_KEY_FILE
     raise ConfigError(f"{path}: contains no operator or member key; specify a key file")
 
 
@@ -264,8 +264,7 @@ def _read_lighthouse(directory: Path) -> dict[str, str]:
 
 
 def _check_pair(public: str, secret: str, path: Path) -> None:
-    derived = zmq.curve_public(z85.encode(bytes.fromhex(secret)))
-    if z85.decode(derived).hex() != public:
+    if public_key_of(secret) != public:
         raise ConfigError(f"{path}: the public and secret keys do not match")
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 import zmq
+from zmq.utils import z85
 
 from procguard.errors import ConfigError
 from procguard.transport.zmq.sockets import Options
@@ -104,11 +105,14 @@ class MemberKeys:
 
 
 class ServerKeys:
-    """A server's key pair and allow-list."""
+    """A server's key pair and allow-list. With ``admits_guests``, unlisted clients can read the status."""
 
-    __slots__ = ("_secret", "allowed", "origin", "public")
+    __slots__ = ("_secret", "admits_guests", "allowed", "origin", "public")
 
-    def __init__(self, origin: str, public: str, secret: str, allowed: KeyLookup) -> None:
+    def __init__(
+        self, origin: str, public: str, secret: str, allowed: KeyLookup, *, admits_guests: bool = False
+    ) -> None:
+        self.admits_guests = admits_guests
         self.origin = origin
         self.public = public
         self.allowed = allowed
@@ -138,13 +142,28 @@ class SingleKeyAllowList:
         return ""
 
 
+def has_curve() -> bool:
+    return zmq.has("curve")
+
+
 def require_curve() -> None:
     """Raise ``ConfigError`` if libzmq was built without CURVE."""
-    if not zmq.has("curve"):
+    if not has_curve():
         raise ConfigError(
             "authentication requires CURVE, but libzmq was built without CURVE support; install the pyzmq "
             "wheel, or a libzmq built with libsodium"
         )
+
+
+def new_pair() -> tuple[str, str]:
+    """Return a public key and its secret key."""
+    public, secret = zmq.curve_keypair()
+    return z85.decode(public).hex(), z85.decode(secret).hex()
+
+
+def public_key_of(secret: str) -> str:
+    public: bytes = z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret))))
+    return public.hex()
 
 
 def fingerprint(public: str) -> str:

@@ -40,6 +40,7 @@ from procguard.transport.base import (
     AllowListReloaded,
     DescriptorsLow,
     Frame,
+    GuestFrame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
@@ -48,7 +49,7 @@ from procguard.transport.base import (
     Subscribed,
     Unsubscribed,
 )
-from procguard.transport.zmq.authenticator import Authenticator
+from procguard.transport.zmq.authenticator import GUEST_DOMAIN, Authenticator
 from procguard.transport.zmq.handshakes import HandshakeTracker, watch_handshakes
 from procguard.transport.zmq.keys import OPERATOR, ServerKeys, fingerprint
 from procguard.transport.zmq.notice_sockets import NoticeSockets
@@ -109,6 +110,9 @@ class ZmqLighthouseTransport:
         self._allow_list_checked_at = time.monotonic()
         curve_options = keys.server_options() if keys else None
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
+        self._admits_guests = keys is not None and keys.admits_guests
+        if self._admits_guests:
+            self._router.set(zmq.ZAP_DOMAIN, GUEST_DOMAIN)
         self._notices = NoticeSockets(self._context, curve_options)
         self._monitor = watch_handshakes(self._context, self._router)
         self._wakeup = Wakeup()
@@ -211,7 +215,7 @@ class ZmqLighthouseTransport:
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
         if listed is None:
-            return _revoked_key_event(public)
+            return GuestFrame(peer, payload.bytes) if self._admits_guests else _revoked_key_event(public)
         if listed.role == OPERATOR:
             return OperatorFrame(peer, payload.bytes, listed.name)
         if len(self._cached_members) >= CACHED_MEMBERS_MAX:
@@ -280,7 +284,7 @@ class ZmqLighthouseTransport:
             for _ in range(count_max - len(arrived)):
                 event, _endpoint = self._monitor.recv_multipart(_NOBLOCK)
                 text = self._handshakes.on_event(event)
-                if text:
+                if text and not self._admits_guests:  # every guest first tries without a key
                     arrived.append(HandshakeFailed(text))
 
     def send(self, peer: bytes, frame: bytes) -> bool:

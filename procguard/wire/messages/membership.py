@@ -271,14 +271,18 @@ class Lookup(NamedTuple):
     token: Token
 
 
+@optional_fields("sender")
 class Kill(NamedTuple):
     """An operator's request to evict a replica. It names the incarnation, so a retry is harmless."""
 
     job_id: Name
     replica_id: Name
     incarnation: Incarnation
+    sender: Text = ""
+    """The user and host. The lighthouse uses it only for a job key, which names no operator."""
 
 
+@optional_fields("sender")
 class Drain(NamedTuple):
     """An operator's request that a replica or its whole job stop gracefully after a step.
 
@@ -291,6 +295,7 @@ class Drain(NamedTuple):
     incarnation: Incarnation
     scope: StopScope
     reason: Text
+    sender: Text = ""
 
 
 @optional_fields("standing_lease_s", "observer_wait_s")

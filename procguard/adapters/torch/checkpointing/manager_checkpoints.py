@@ -26,6 +26,7 @@ from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.outlier_runs import OutlierRuns
+from procguard.transport.zmq.job_keys import SINGLE_NODE, is_job_key
 from procguard.wire.messages import Incarnation, LeaveReason
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
@@ -226,6 +227,8 @@ def _job_of(options: ManagerOptions) -> Job:
         settings.lighthouse_file and settings.job_key
     ):  # the lighthouse can move, so its address is no identity
         return Job(f"job {options.job_id!r}", (settings.job_key,))
+    if options.keys and is_job_key(options.keys) and options.keys.name != SINGLE_NODE:  # started by hand
+        return Job(f"job {options.job_id!r}", (options.keys.name,))
     places = _addresses(options.lighthouse.host)
     if any(_is_loopback(each) for each in places):
         places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}

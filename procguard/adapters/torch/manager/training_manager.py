@@ -48,6 +48,7 @@ from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
+from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
@@ -97,6 +98,12 @@ class TrainingManager(Manager):
             self._progress.restart_after_s = self._options.timeout.total_seconds()
         self._is_first_replica = not settings.replica_group_id
         self.on_failure(self._on_peer_exit)
+
+    def _choose_keys(self, options: ManagerOptions, checkpoint_dir: str = "") -> MemberKeys | None:
+        if not self.has_peers:
+            return options.keys
+        checkpoints = self._checkpoint_options
+        return super()._choose_keys(options, str(checkpoints.checkpoint_dir) if checkpoints else "")
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         self._joined_with = options

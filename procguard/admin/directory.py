@@ -1,0 +1,76 @@
+"""Finds the lighthouse and the key of the job that runs in a checkpoint directory."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from procguard.admin.query import Target
+from procguard.client.job_key import load_job_key
+from procguard.env import parse_address
+from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
+from procguard.lighthouse.lease import find_lease, read_lease
+from procguard.snapshots.storage.locations import BucketUrl, Location, locate, storage_at
+from procguard.transport.zmq.job_keys import SINGLE_NODE
+from procguard.wire.lease_record import JOB_KEY_FILE, LEASE_DIRECTORY, LeaseRecord
+
+ORIGIN = "from --checkpoint-dir"
+POLL_S = 0.2
+
+
+class JobExited(LighthouseError):
+    """The job's launchers have released the lease."""
+
+
+def operator_target(name: str, timeout_s: float) -> Target:
+    """Raises ``UsageError`` or ``LighthouseUnreachable`` unless the directory's job can be commanded."""
+    directory = locate(name)
+    record = find_lease(directory)
+    if not record.key:
+        raise UsageError(
+            f"the job in {name!r} has no key, so its lighthouse accepts no commands. Send SIGTERM to its "
+            "procguard-run instead. A new job has a key if it is started with --checkpoint-dir, and without "
+            "--master-addr or --rdzv-endpoint"
+        )
+    keys = load_job_key(directory)
+    if keys is None or keys.public != record.key:
+        raise UsageError(
+            f"{directory / JOB_KEY_FILE} is missing or is not the job's key. Retry in 10 seconds"
+        )
+    is_renewed = keys.name != SINGLE_NODE
+    if not _is_original(directory, record, timeout_s, is_renewed=is_renewed):
+        raise LighthouseUnreachable(
+            f"no job is running in {name!r}: no node writes to it. If it is a copy, pass the original"
+        )
+    return Target(parse_address(record.address), ORIGIN, keys)
+
+
+def follow(name: str, target: Target) -> Target:
+    """Return ``target`` with the address that the lighthouse has now. Raises ``JobExited``."""
+    with suppress(OSError):
+        record = read_lease(locate(name))
+        if record is not None and not record.address:  # unreadable for now
+            return target
+        if record is None or record.is_released or (target.keys and record.key != target.keys.public):
+            raise JobExited(f"the job in {name!r} has exited")
+        return target._replace(address=parse_address(record.address))
+    return target
+
+
+def _is_original(directory: Location, record: LeaseRecord, timeout_s: float, *, is_renewed: bool) -> bool:
+    """A copy has the lease and the key too, but a command for it must not stop the original's job."""
+    if isinstance(directory, BucketUrl):
+        if not is_renewed:
+            return True
+    else:
+        with suppress(OSError):
+            if record.inode == storage_at(directory).identity(LEASE_DIRECTORY):
+                return True
+    # Inodes can differ between the hosts that mount a file system.
+    deadline = time.monotonic() + timeout_s
+    while is_renewed and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+        newest = find_lease(directory)
+        if newest.number > record.number:
+            return newest.key == record.key
+    return False

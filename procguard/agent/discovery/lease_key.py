@@ -1,0 +1,79 @@
+"""Tracks the key of the job that the lease names, and creates one for a new job.
+
+Each lease record holds the key's public part. A takeover keeps the key, so a job without one stays open.
+"""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+
+from procguard.agent.plan import digest
+from procguard.client.job_key import PERMISSION_HINT, read_job_key, store_job_key
+from procguard.snapshots.storage.locations import Location
+from procguard.transport.zmq.job_keys import SINGLE_NODE, new_guest_key, new_job_key
+from procguard.transport.zmq.keys import MemberKeys, has_curve
+from procguard.wire.lease_record import JOB_KEY_FILE, LeaseRecord
+
+STORE_EVERY = 10
+"""The renewals after which the holder restores a deleted key, and follows the directory's permissions."""
+
+
+def single_node_key() -> MemberKeys | None:
+    return new_job_key(SINGLE_NODE) if has_curve() else None
+
+
+class LeaseKey:
+    """Use it on the thread that accesses the lease. Other threads may read ``keys``.
+
+    Attributes:
+        keys: the credentials for the lighthouse, or None if it is open. A guest's until the key is readable.
+        is_final: whether ``keys`` can no longer change, because this launcher has chosen its job.
+    """
+
+    def __init__(self, keys: MemberKeys | None, *, is_final: bool) -> None:
+        self.keys, self.is_final = keys, is_final or not has_curve()
+        self._last: LeaseRecord | None = None
+        self._proposed: dict[str, MemberKeys] = {}
+        """By job. A write that reported an error may still have created the record."""
+        self._store_at = 0
+
+    @property
+    def public(self) -> str:
+        return self.keys.public if self.keys else ""
+
+    def public_for(self, record: LeaseRecord) -> str:
+        """Return the public key for a record that this launcher is about to write."""
+        last = self._last
+        if self.is_final or (last is not None and (last.job, last.key) == (record.job, self.public)):
+            return self.public
+        return self._proposed.setdefault(record.job, new_job_key(digest([record.launch, record.job]))).public
+
+    def follow(self, directory: Location, record: LeaseRecord) -> None:
+        """Switch to the key of the newest record. Raises ``OSError``."""
+        if self.is_final:
+            return
+        if not record.key:
+            self.keys = None
+        elif record.key != self.public:
+            self.keys = self._find(directory, record) or new_guest_key()
+        self._last = record
+
+    def store(self, directory: Location, number: int) -> None:
+        """Call this after writing a record. After an error, the next call retries."""
+        if self.keys is not None and number >= self._store_at:
+            with suppress(OSError):
+                store_job_key(directory, self.keys)
+                self._store_at = number + STORE_EVERY
+
+    def _find(self, directory: Location, record: LeaseRecord) -> MemberKeys | None:
+        keys = self._proposed.get(record.job)
+        if keys is None or keys.public != record.key:
+            try:
+                keys = read_job_key(directory)
+            except PermissionError:
+                last = self._last
+                if last is None or last.key != record.key or last.number == record.number or record.outcome:
+                    return None  # the job may have ended, in which case this launcher starts its own
+                raise OSError(errno.EACCES, f"{JOB_KEY_FILE} is not readable. {PERMISSION_HINT}") from None
+        return keys if keys is not None and keys.public == record.key else None
