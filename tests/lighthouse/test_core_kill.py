@@ -47,7 +47,7 @@ def send_kill(scenario: Scenario, kill: Kill, operator: str = "ann") -> Operator
         scenario.step(MessageReceived(PEER, kill, operator))
     answers = [e.message for e in scenario.effects if isinstance(e, SendMessage) and e.peers == (PEER,)]
     (answer,) = [message for message in answers if isinstance(message, OperatorAnswer)]
-    assert answer[:2] == kill[1:]
+    assert answer[:2] == (kill.replica_id, kill.incarnation)
     return answer.result
 
 

@@ -49,7 +49,7 @@ from procguard.wire.messages import (
     Welcome,
 )
 from procguard.wire.node_list_messages import NodeListAnswer
-from procguard.wire.outcome_messages import Departure, GroupReport
+from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
 from procguard.wire.snapshot_messages import (
@@ -491,7 +491,9 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
         FeedEvent: {"cause": None},
-        NodeListAnswer: {"is_other_job": False},
+        NodeListAnswer: {"is_other_job": False, "stop_request": ""},
+        LaunchStatus: {"remarks": ()},
+        **{kind: {"sender": ""} for kind in (wire.Kill, wire.Drain)},
         NodeReport: {"failure_kind": CancelKind.WORKER_FAILED},
         RunStatus: {"cancel_cause": None},
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},

@@ -82,7 +82,7 @@ class Launchers:
         ):
             launch.notified_groups.update([(report.node_rank, group.group) for group in report.groups])
         status = LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
-        self._outbox.send(peer, status._replace(remarks=remarks(launch.members.values(), report.replicas)))
+        self._outbox.send(peer, status._replace(remarks=remarks(launch, report.replicas)))
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch[Member] | None:
         """Return the launch that a launcher belongs to, or None if that cannot be decided yet.

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from procguard.lighthouse.members import Member
-from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
+from procguard.lighthouse.outcome.launch import Launch
 from procguard.wire.messages import StopScope, clipped
 
 REMARKS_MAX = 64
 
 
-def remarks(members: Iterable[Member], replicas: int) -> tuple[str, ...]:
-    """Name the replicas that are not among the launch's ``replicas``, and the source of a stop of the job."""
-    own = set(map(str, range(min(replicas, GROUPS_KEPT_MAX))))
+def remarks(launch: Launch[Member], replicas: int) -> tuple[str, ...]:
+    """Name the replicas that no launcher has started, and the source of a stop of the job."""
+    reported = {group for node in launch.nodes.values() for group in node.running}
     stop, added = "", []
-    for member in members:
-        is_launched = member.provenance and member.provenance.launch_id and member.group in own
+    for member in launch.members.values():
+        # After a takeover, a replica can reconnect before its launcher does.
+        may_be_reported = member.group in reported or len(reported) < replicas
+        is_launched = member.provenance and member.provenance.launch_id and may_be_reported
         if member.live and member.complete and not is_launched:
             process = member.slots[0].process
             added.append(

@@ -19,7 +19,6 @@ from enum import Enum, auto
 
 import zmq
 
-from procguard.transport.zmq.job_keys import new_guest_key
 from procguard.transport.zmq.keys import VARIABLE, MemberKeys, fingerprint, has_curve
 from procguard.transport.zmq.sockets import (
     CLIENT,
@@ -147,6 +146,8 @@ def probe_access(host: str, port: int) -> Access:
 
 
 def _probe_as_guest(address: str, port: int) -> Access:
+    from procguard.transport.zmq.job_keys import new_guest_key  # listeners must start quickly
+
     if not has_curve():
         return Access.OTHER
     outcome = _probe_handshake(address, port, new_guest_key())
