@@ -240,7 +240,7 @@ class NodeMachine:
                 self._lost_steps_logged = view.lost_steps
             yield from self._log_late_groups(view, now)
             yield from self._log_unjoined_groups(view)
-        if self._status is not None:
+        if self._status is not None and self._signal is None:  # the last line names a signal
             yield from (Log(text) for text in self._status.remarks if text not in self._remarks)
             self._remarks = self._status.remarks
         serial = self._serial
