@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from procguard.agent.command_line import cli
+from procguard.agent.discovery.hosting_thread import OPEN_TO_ALL
 from procguard.cli.stored_report import stored_report
 from tests.compatibility.release import LATEST, unpack
 from tests.harness.job import PROCGUARD_RUN
@@ -184,7 +185,7 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     )
     job.expect(
         0,
-        FIRST.replace("<host>", "2 nodes"),
+        FIRST.replace("<host>", "2 nodes").replace("Inspect", f"{OPEN_TO_ALL}. Inspect"),
         f"step <n>: replica 1 (<host>) {what}. {CONTINUES}",
         f"Finished at step <n> in <time>. {failures}, {REPORT}",
     )
