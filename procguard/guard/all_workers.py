@@ -7,13 +7,13 @@ the local worker takes precedence.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from procguard.config.worker import WorkerConfig
 from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.monitoring.watched_worker import WorkerUsage
 from procguard.guard.remote.workers import RemoteWorkers
-from procguard.process.events import WorkerEvent, WorkerStatus
+from procguard.process.events import WorkerStatus
 from procguard.process.exits import Stop
 from procguard.process.health.events import HealthStatus
 from procguard.process.log_offsets import LogPart
@@ -42,7 +42,7 @@ class AllWorkers:
     def config_of(self, worker_id: str) -> WorkerConfig | None:
         if self.is_local(worker_id):
             return self._configs.get(worker_id)
-        return self._remote.config_of(worker_id)
+        return self._remote.launchers.config_of(worker_id)
 
     # --- processes
 
@@ -74,11 +74,6 @@ class AllWorkers:
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
         owner = self._manager if self.is_local(worker_id) else self._remote
         return owner.kill_worker(worker_id, signal)
-
-    def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Register a callback for all worker events. It must return quickly."""
-        self._manager.subscribe(callback)
-        self._remote.subscribe(callback)
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
         """Read a log from byte ``offset``, or its tail if None. Raises ``UsageError`` for a bad stream."""

@@ -12,6 +12,7 @@ The callbacks run on the threads of those components, so they must not block.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterable, Mapping, Sequence
 
 from procguard.errors import ProcGuardError, UsageError
@@ -21,10 +22,11 @@ from procguard.guard.event_log import UNKILLABLE_TEXT, EventLog
 from procguard.guard.monitoring.failure_delivery import FailureDetails
 from procguard.guard.monitoring.monitor import ProcessMonitor
 from procguard.guard.recovery.handler import FailureHandler
-from procguard.guard.remote.session import WorkerFailed
-from procguard.guard.remote.workers import RemoteWorkers
+from procguard.guard.recovery.state import StateManager
+from procguard.guard.remote.session import Effect, Forgotten, HealthChanged, LauncherConnected, WorkerFailed
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerUnkillable
 from procguard.process.exits import ExitKind
+from procguard.process.manager import ProcessManager
 
 _log = logging.getLogger(__name__)
 
@@ -40,24 +42,21 @@ class EventRouter:
         self,
         workers: AllWorkers,
         monitor: ProcessMonitor,
-        remote: RemoteWorkers,
+        state: StateManager,
         adapter: CommunicationAdapter,
         recovery: FailureHandler,
         event_log: EventLog,
     ) -> None:
         self._workers = workers
         self._monitor = monitor
-        self._remote = remote
+        self._state = state
         self._adapter = adapter
         self._adapter_is_open = False
         self._recovery = recovery
         self._event_log = event_log
 
-    def connect(self) -> None:
-        self._workers.subscribe(self.worker_event)
-        self._remote.set_status_callback(self._event_log.add_health)
-        self._remote.set_failure_callback(self.remote_failure)
-        self._remote.set_connect_callback(self._recovery.worker_returned)
+    def connect(self, manager: ProcessManager) -> None:
+        manager.subscribe(self.worker_event)
         self._monitor.set_status_callback(self._event_log.add_health)
         self._monitor.set_failure_details_callback(self.monitor_failures)
         self._recovery.subscribe(self._event_log.add_recovery)
@@ -104,6 +103,23 @@ class EventRouter:
         if failures:
             hung = {failure.worker_id: failure.text for failure in failures if failure.reason.hung}
             self._recover({failure.worker_id: failure.pid for failure in failures}, hung)
+
+    def remote_effect(self, effect: Effect) -> None:
+        """Handle news of a worker on another machine. Called in order, on the thread of ``Launchers``."""
+        match effect:
+            case WorkerStarted() | WorkerEnded() | WorkerUnkillable():
+                self.worker_event(effect)
+            case HealthChanged():
+                self._event_log.add_health(effect.worker_id, effect.health, effect.reasons)
+            case LauncherConnected():
+                self._recovery.worker_returned(effect.worker_id)
+            case Forgotten():
+                self._state.forget_worker(effect.worker_id)
+            case WorkerFailed():
+                _log.warning("%s has failed: %s", effect.worker_id, effect.text)
+                self.remote_failure(effect)
+                report = effect.report or {"text": effect.text, "pid": effect.pid}
+                self._monitor.reports.add(effect.worker_id, effect.at or time.time(), report)
 
     def remote_failure(self, failure: WorkerFailed) -> None:
         """Handle the failure of a remote worker.

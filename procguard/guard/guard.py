@@ -44,6 +44,7 @@ from procguard.guard.recovery.plan import max_stop_duration
 from procguard.guard.recovery.reload import Reload, ReloadResult
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
+from procguard.guard.remote.launchers import Launchers
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.guard.systemd import ServiceManager
 from procguard.process.events import WorkerEnded, WorkerEvent
@@ -165,15 +166,15 @@ class ProcGuard:
             process_manager=self.process_manager,
             state_dir=directory,
         )
-        self.remote_workers = RemoteWorkers(
+        launchers = Launchers(
             directory / REMOTE_DIRECTORY,
             monitoring.heartbeat_timeout,
             recovers=config.recovery.enable_auto_recovery,
             is_local=self.process_manager.__contains__,
             has_local=lambda: any(status.pid for status in self.process_manager.statuses().values()),
-            reports=self.process_monitor.reports,
+            on_effect=lambda effect: self._events.remote_effect(effect),  # noqa: PLW0108 - created below
         )
-        self.remote_workers.set_forget_callback(self.state_manager.forget_worker)
+        self.remote_workers = RemoteWorkers(launchers)
         workers = AllWorkers(
             self._worker_configs, self.process_manager, self.process_monitor, self.remote_workers
         )
@@ -188,10 +189,10 @@ class ProcGuard:
             environment=workers.environment,
             health=workers.get_status,
         )
-        self._events = EventRouter(
+        self._events: EventRouter = EventRouter(
             workers,
             self.process_monitor,
-            self.remote_workers,
+            self.state_manager,
             self.communication_adapter,
             self.failure_handler,
             self.event_log,
@@ -365,7 +366,7 @@ class ProcGuard:
         return self.config or self.load_config()
 
     def _start_services(self) -> None:
-        self._events.connect()
+        self._events.connect(self.process_manager)
         self.process_manager.subscribe(self._on_worker_event)
         self.failure_handler.subscribe(self._on_recovery_ended)
         self.process_monitor.start()

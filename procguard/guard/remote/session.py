@@ -48,13 +48,6 @@ _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
 @dataclass(frozen=True, slots=True)
-class Publish:
-    """Deliver a worker event, such as a process start or exit, to subscribers."""
-
-    event: WorkerEvent
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerFailed:
     """The worker has failed. ``hung`` means that its process is, or may be, still running."""
 
@@ -95,7 +88,7 @@ class Forgotten:
     worker_id: str
 
 
-Effect: TypeAlias = Publish | WorkerFailed | HealthChanged | CommandDone | LauncherConnected | Forgotten
+Effect: TypeAlias = WorkerEvent | WorkerFailed | HealthChanged | CommandDone | LauncherConnected | Forgotten
 
 
 class RemoteSession:
@@ -192,12 +185,12 @@ class RemoteSession:
     def _on_event(self, event: RemoteEvent) -> list[Effect]:
         self._process_announced = True
         if event.kind is EventKind.STARTED and event.pid is not None:
-            return [Publish(WorkerStarted(self.worker_id, event.pid, event.at, event.adopted))]
+            return [WorkerStarted(self.worker_id, event.pid, event.at, event.adopted)]
         if event.kind is EventKind.ENDED:
             exit_ = exit_from_report(event.exit) or _UNKNOWN_EXIT
-            return [Publish(WorkerEnded(self.worker_id, exit_, event.at))]
+            return [WorkerEnded(self.worker_id, exit_, event.at)]
         if event.kind is EventKind.UNKILLABLE:
-            return [Publish(WorkerUnkillable(self.worker_id, event.pid, event.at))]
+            return [WorkerUnkillable(self.worker_id, event.pid, event.at)]
         if event.kind is EventKind.FAILED:
             return [WorkerFailed(self.worker_id, event.pid, event.text, event.hung, event.at, event.report)]
         return []
@@ -208,7 +201,7 @@ class RemoteSession:
         if worker.pid is None:
             return []
         started = WorkerStarted(self.worker_id, worker.pid, worker.started_at or 0.0, adopted=True)
-        return [Publish(started)]
+        return [started]
 
     # --- commands
 

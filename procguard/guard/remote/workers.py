@@ -9,29 +9,21 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from procguard.config.worker import WorkerConfig
 from procguard.errors import UsageError
-from procguard.guard.monitoring.reports import FailureReports
 from procguard.guard.monitoring.watched_worker import WorkerUsage
 from procguard.guard.recovery.tasks_file import TASKS_FILE_VARIABLE
 from procguard.guard.remote.launchers import Launchers
 from procguard.guard.remote.messages import CommandVerb, RemoteCommand
 from procguard.guard.remote.session import (
     CommandDone,
-    Effect,
-    Forgotten,
-    HealthChanged,
-    LauncherConnected,
-    Publish,
-    WorkerFailed,
 )
-from procguard.process.events import WorkerEvent, WorkerStatus
+from procguard.process.events import WorkerStatus
 from procguard.process.exits import Stop
 from procguard.process.health.events import HealthStatus
 from procguard.system.signals import signal_number
@@ -39,55 +31,15 @@ from procguard.system.signals import signal_number
 _log = logging.getLogger(__name__)
 
 
-FailureCallback = Callable[[WorkerFailed], object]
-HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
-
-
 class RemoteWorkers:
     """The process manager and health monitor for all remote workers. Thread-safe.
-
-    All event callbacks run in order on a single background thread.
-
-    Args:
-        directory: where to store the launchers' registrations and the copies of the workers' logs.
-        recovers: whether this guard restarts failed workers.
-        is_local: returns whether a worker ID belongs to one of the guard's local workers.
-        has_local: returns whether any local worker is running.
-        reports: stores the failure reports that launchers send.
 
     Attributes:
         launchers: tracks the registered launchers. The HTTP server forwards their requests to this object.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        heartbeat_timeout_s: float,
-        *,
-        recovers: bool,
-        is_local: Callable[[str], bool],
-        has_local: Callable[[], bool],
-        reports: FailureReports,
-        clock: Callable[[], float] = time.monotonic,
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
-        self._reports = reports
-        self._wall_clock = wall_clock
-        self._subscribers: list[Callable[[WorkerEvent], None]] = []
-        self._failure_callback: FailureCallback = lambda failure: None
-        self._health_callback: HealthCallback = lambda worker_id, health, reasons: None
-        self._connect_callback: Callable[[str], object] = lambda worker_id: None
-        self._forget_callback: Callable[[str], object] = lambda worker_id: None
-        self.launchers = Launchers(
-            directory,
-            heartbeat_timeout_s,
-            recovers=recovers,
-            is_local=is_local,
-            has_local=has_local,
-            on_effect=self._on_effect,
-            clock=clock,
-            wall_clock=wall_clock,
-        )
+    def __init__(self, launchers: Launchers) -> None:
+        self.launchers = launchers
 
     def __contains__(self, worker_id: object) -> bool:
         return worker_id in self.launchers.sessions()
@@ -96,7 +48,7 @@ class RemoteWorkers:
 
     def statuses(self) -> dict[str, WorkerStatus]:
         """Return the status of every remote worker. Never blocks."""
-        now = self._wall_clock()
+        now = time.time()
         statuses = {}
         for worker_id, session in self.launchers.sessions().items():
             paths = self.launchers.log_paths(worker_id)
@@ -140,20 +92,7 @@ class RemoteWorkers:
         command = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=number)
         return self.launchers.send_command(worker_id, command).result().ok
 
-    def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Register a callback for worker events, such as process starts and exits."""
-        self._subscribers.append(callback)
-
-    def config_of(self, worker_id: str) -> WorkerConfig | None:
-        return self.launchers.config_of(worker_id)
-
     # --- as a monitor
-
-    def set_failure_callback(self, callback: FailureCallback) -> None:
-        self._failure_callback = callback
-
-    def set_status_callback(self, callback: HealthCallback) -> None:
-        self._health_callback = callback
 
     def get_status(self, worker_id: str) -> HealthStatus:
         session = self.launchers.sessions().get(worker_id)
@@ -170,35 +109,6 @@ class RemoteWorkers:
         if session is None or session.lost or session.worker.rss_bytes is None:
             return None
         return WorkerUsage(session.worker.cpu_percent, session.worker.rss_bytes)
-
-    def set_connect_callback(self, callback: Callable[[str], object]) -> None:
-        """Set the callback to run when a launcher connects or reconnects."""
-        self._connect_callback = callback
-
-    def set_forget_callback(self, callback: Callable[[str], object]) -> None:
-        """Set the callback to run when an operator removes a worker."""
-        self._forget_callback = callback
-
-    # --- on the event loop thread
-
-    def _on_effect(self, effect: Effect) -> None:
-        if isinstance(effect, Publish):
-            for callback in tuple(self._subscribers):
-                try:
-                    callback(effect.event)
-                except Exception:  # noqa: BLE001 - the other subscribers must still be notified
-                    _log.exception("A worker event subscriber raised an exception for %s", effect.event)
-        elif isinstance(effect, HealthChanged):
-            self._health_callback(effect.worker_id, effect.health, effect.reasons)
-        elif isinstance(effect, LauncherConnected):
-            self._connect_callback(effect.worker_id)
-        elif isinstance(effect, Forgotten):
-            self._forget_callback(effect.worker_id)
-        elif isinstance(effect, WorkerFailed):
-            _log.warning("%s has failed: %s", effect.worker_id, effect.text)
-            self._failure_callback(effect)
-            report = effect.report or {"text": effect.text, "pid": effect.pid}
-            self._reports.add(effect.worker_id, effect.at or self._wall_clock(), report)
 
 
 def _read_task_file(path: str | None) -> tuple[dict[str, Any], ...]:

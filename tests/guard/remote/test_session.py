@@ -27,7 +27,6 @@ from procguard.guard.remote.session import (
     CommandDone,
     HealthChanged,
     LauncherConnected,
-    Publish,
     RemoteSession,
     WorkerFailed,
 )
@@ -72,9 +71,9 @@ def test_worker_events_are_emitted_once_and_in_order_even_if_heartbeats_repeat_t
     started = RemoteEvent(seq=1, kind=EventKind.STARTED, at=1.0, pid=7)
     ended = RemoteEvent(seq=2, kind=EventKind.ENDED, at=2.0, exit=ExitReport(kind=ExitKind.ERROR, code=3))
     failed = RemoteEvent(seq=3, kind=EventKind.FAILED, at=2.0, text="exit code 3")
-    assert remote.heartbeat(heartbeat(DOWN, events=(started,)), 1.0) == (Publish(WorkerStarted("w", 7, 1.0)),)
+    assert remote.heartbeat(heartbeat(DOWN, events=(started,)), 1.0) == (WorkerStarted("w", 7, 1.0),)
     assert remote.heartbeat(heartbeat(DOWN, events=(started, ended, failed)), 2.0) == (
-        Publish(WorkerEnded("w", Exit(ExitKind.ERROR, 3), 2.0)),
+        WorkerEnded("w", Exit(ExitKind.ERROR, 3), 2.0),
         WorkerFailed("w", None, "exit code 3", hung=False, at=2.0),
     )
     assert remote.heartbeat(heartbeat(DOWN, events=(ended, failed)), 3.0) == ()
@@ -96,7 +95,7 @@ def test_newest_worker_status_is_kept_when_heartbeats_arrive_out_of_order() -> N
 
 def test_worker_that_is_already_running_when_its_agent_registers_gets_exactly_one_start_event() -> None:
     remote = session()
-    adopted = Publish(WorkerStarted("w", 7, 5.0, adopted=True))
+    adopted = WorkerStarted("w", 7, 5.0, adopted=True)
     assert remote.heartbeat(heartbeat(), 1.0) == (adopted,)
     assert remote.heartbeat(heartbeat(), 2.0) == ()
 
@@ -124,7 +123,7 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
     assert remote.time_passed(1000.0) == ()
     assert remote.heartbeat(heartbeat(), 1001.0)[:2] == (
-        Publish(WorkerStarted("w", 7, 5.0, adopted=True)),
+        WorkerStarted("w", 7, 5.0, adopted=True),
         LauncherConnected("w"),
     )
     assert remote.status(0.0).state is WorkerState.RUNNING
