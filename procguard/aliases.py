@@ -174,6 +174,7 @@ MOVED = {
     "agent.worker_monitor": "agent.group.monitor",
     "agent.worker_runner": "agent.group.runner",
     "config.guard": "guard.config.schema",
+    "guard.remote.api": "guard.remote.launchers",
     "lighthouse.roster": "lighthouse.node_list",
     "process.remote_messages": "guard.remote.messages",
     "wire.roster_messages": "wire.node_list_messages",

@@ -10,13 +10,13 @@ from procguard.admin.query import VARIABLE, Target, find
 from procguard.env import LIGHTHOUSE_PORT, Address, Variable, parse_address
 from procguard.guard.config.schema import GuardConfig
 from procguard.guard.control.api import GuardApi
-from procguard.guard.remote.api import RemoteApi
+from procguard.guard.remote.launchers import Launchers
 from procguard.system.files import own_descriptor
 from procguard.web.server import WebServer
 
 
 def guard_server(
-    config: GuardConfig, guard: GuardApi, remote: RemoteApi, directory: Path, has_started: Callable[[], bool]
+    config: GuardConfig, guard: GuardApi, remote: Launchers, directory: Path, has_started: Callable[[], bool]
 ) -> WebServer:
     """Create the server without starting it.
 

@@ -23,7 +23,7 @@ from procguard.admin.query import Target
 from procguard.config.tls import tls_context
 from procguard.guard.config.schema import WebConfig
 from procguard.guard.control.api import GuardApi
-from procguard.guard.remote.api import RemoteApi
+from procguard.guard.remote.launchers import Launchers
 from procguard.system.network.servers import listening_socket
 from procguard.web.access.admission import TOKEN_ENV_VAR, Admission
 from procguard.web.access.connections import BoundedListener, BoundedProtocol, connections_max
@@ -66,7 +66,7 @@ class WebServer:
         self,
         config: WebConfig,
         guard: GuardApi | None,
-        remote: RemoteApi | None = None,
+        remote: Launchers | None = None,
         lighthouse: Target | None = None,
         *,
         directory: Path | None = None,

@@ -29,7 +29,6 @@ from procguard.guard.remote_agent.core import (
     Effect,
     Event,
     GuardAnswered,
-    GuardRegistered,
     LauncherCore,
     LauncherRecord,
     LauncherStarted,
@@ -41,7 +40,6 @@ from procguard.guard.remote_agent.core import (
     StartWorker,
     StopWorker,
     Tick,
-    WorkerChanged,
 )
 from procguard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.process.restart_policy import RestartPolicy
@@ -75,14 +73,12 @@ class Harness:
 
     def register(self, *, epoch: int = 1, recovers: bool = True) -> list[Effect]:
         return self.step(
-            GuardRegistered(
-                Registered(
-                    epoch=epoch,
-                    heartbeat_interval_s=TIMEOUT_S / 4,
-                    heartbeat_timeout_s=TIMEOUT_S,
-                    recovers=recovers,
-                    log_ends={},
-                )
+            Registered(
+                epoch=epoch,
+                heartbeat_interval_s=TIMEOUT_S / 4,
+                heartbeat_timeout_s=TIMEOUT_S,
+                recovers=recovers,
+                log_ends={},
             )
         )
 
@@ -107,7 +103,7 @@ class Harness:
         return effects
 
     def worker_event(self, kind: EventKind, **fields: Any) -> list[Effect]:
-        return self.step(WorkerChanged(RemoteEvent(seq=1, kind=kind, at=1.0, **fields)))
+        return self.step(RemoteEvent(seq=1, kind=kind, at=1.0, **fields))
 
 
 def start(number: int, **fields: Any) -> RemoteCommand:

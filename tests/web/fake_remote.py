@@ -1,4 +1,4 @@
-"""An in-memory ``RemoteApi``, the guard's interface to remote agents, with commands that a test queues."""
+"""An in-memory ``Launchers``, the guard's interface to remote agents, with commands that a test queues."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 
 from procguard.errors import Conflict, NotRegistered, UsageError
-from procguard.guard.remote.api import RemoteWorkerView
+from procguard.guard.remote.launchers import RemoteWorkerView
 from procguard.guard.remote.messages import (
     CommandVerb,
     Heartbeat,

@@ -19,10 +19,10 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 from procguard.config.worker import WorkerConfig, error_file_of, parse_worker
 from procguard.errors import Conflict, NotRegistered, UsageError
-from procguard.guard.remote.api import RemoteWorkerView
 from procguard.guard.remote.launcher_list import KnownLauncher, LauncherList
 from procguard.guard.remote.log_copy import LogCopy
 from procguard.guard.remote.messages import (
@@ -54,8 +54,21 @@ SETTINGS_USED_BY_GUARD = frozenset(
 )
 
 
+class RemoteWorkerView(NamedTuple):
+    """A launcher and its worker, for display. Times are Unix seconds on the guard's machine."""
+
+    worker_id: str
+    host: str
+    launcher_pid: int
+    command: tuple[str, ...]
+    connected: bool
+    """The launcher has reported within the heartbeat timeout."""
+    registered_at: float
+    heard_at: float
+
+
 class Launchers:
-    """The launcher registry. Implements ``RemoteApi`` for the HTTP server. Thread-safe.
+    """The launcher registry. Thread-safe, and never blocks on a launcher, a worker or the network.
 
     Args:
         directory: where to store the registrations and the copies of the workers' logs.
@@ -122,9 +135,15 @@ class Launchers:
         if loop is not None:
             loop.close()
 
-    # --- RemoteApi
+    # --- for the HTTP server
 
     def register(self, registration: Registration) -> Registered:
+        """Register a new or reconnecting launcher.
+
+        Raises:
+            Conflict: a connected launcher or a local worker already uses this worker ID.
+            UsageError: the worker's settings are invalid.
+        """
         worker_id = registration.worker_id
         if self._is_local(worker_id):
             raise Conflict(
@@ -155,6 +174,11 @@ class Launchers:
         )
 
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
+        """Process a launcher's heartbeat, and return the commands that the launcher has not received yet.
+
+        Raises:
+            NotRegistered: the launcher must register first.
+        """
         with self._locked_session(worker_id, heartbeat.launcher_id) as session:
             if heartbeat.epoch != self.epoch:
                 raise NotRegistered(f"{worker_id}: the guard has restarted; register again")
@@ -169,19 +193,44 @@ class Launchers:
             return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
+        """Return the launcher's pending commands. The server uses this to answer a long-polling heartbeat.
+
+        Args:
+            received: the sequence number of the last command that the launcher received.
+
+        Raises:
+            NotRegistered: the launcher must register first.
+        """
         with self._locked_session(worker_id) as session:
             commands = session.commands_after(received)
             return HeartbeatAnswer(epoch=self.epoch, event_seq=session.event_seq, commands=commands)
 
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
+        """Store a chunk of a worker's output, and return the offset at which the next chunk should begin.
+
+        Bytes that are already stored are ignored. An ``offset`` past the end leaves a gap in the stored log.
+
+        Raises:
+            NotRegistered: the launcher must register first.
+            UsageError: there is no such stream.
+        """
         with self._locked_session(worker_id, launcher_id):
             log = self._log_copy(worker_id, stream)
         return log.append(offset, content)
 
     def on_command(self, callback: Callable[[str], None]) -> None:
+        """Call ``callback(worker_id)`` for each new command. It may run on any thread and must not block."""
         self._command_callbacks.append(callback)
 
     def forget(self, worker_id: str) -> None:
+        """Remove a worker whose machine is permanently gone.
+
+        Any tasks (units of work) that this worker owned go to the next worker that starts.
+
+        Raises:
+            UsageError: there is no remote worker with this ID.
+            Conflict: its launcher is still connected.
+        """
         with self._lock:
             session = self._sessions.get(worker_id)
             if session is None:
@@ -198,6 +247,7 @@ class Launchers:
         _log.info("%s was removed by an operator", worker_id)
 
     def remote_workers(self) -> list[RemoteWorkerView]:
+        """Return all known launchers, sorted by worker ID."""
         with self._lock:
             return [
                 RemoteWorkerView(

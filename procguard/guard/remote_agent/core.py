@@ -89,20 +89,6 @@ class LauncherStarted:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerChanged:
-    """A worker event to forward to the guard. ``LauncherCore`` assigns its sequence number."""
-
-    event: RemoteEvent
-
-
-@dataclass(frozen=True, slots=True)
-class GuardRegistered:
-    """The guard accepted the registration."""
-
-    answer: Registered
-
-
-@dataclass(frozen=True, slots=True)
 class GuardAnswered:
     heartbeat: Heartbeat
     answer: HeartbeatAnswer
@@ -135,8 +121,8 @@ class Tick:
 
 Event: TypeAlias = (
     LauncherStarted
-    | WorkerChanged
-    | GuardRegistered
+    | RemoteEvent
+    | Registered
     | GuardAnswered
     | RegistrationLost
     | CommandDone
@@ -240,10 +226,10 @@ class LauncherCore:
         match event:
             case LauncherStarted():
                 self._on_launcher_started(event, now)
-            case WorkerChanged():
-                self._on_worker_event(event.event, now)
-            case GuardRegistered():
-                self._on_registered(event.answer, now)
+            case RemoteEvent():
+                self._on_worker_event(event, now)
+            case Registered():
+                self._on_registered(event, now)
             case GuardAnswered():
                 self._on_heartbeat_response(event.heartbeat, event.answer, now)
             case RegistrationLost():

@@ -275,7 +275,7 @@ class Launcher:
                 EventKind.FAILED, text=f"could not be started: {error}"[:_TEXT_CHARS_MAX]
             )
             _log.error("%s could not be started: %s", self._worker_id, error)
-            self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
+            self._jobs.call(lambda: self._step(event))
 
     def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
         """If the guard requested this start or stop, report the outcome when ``future`` completes.
@@ -310,7 +310,7 @@ class Launcher:
         else:
             _log.error("%s (pid %s) is still running after SIGKILL", self._worker_id, event.pid)
             remote_event = self._make_event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
-        self._step(core.WorkerChanged(remote_event))
+        self._step(remote_event)
 
     def _on_failures(self, failures: list[FailureDetails]) -> None:
         """Runs on the ``ProcessMonitor`` callback thread."""
@@ -323,7 +323,7 @@ class Launcher:
                 hung=failure.reason.hung,
                 report=_trimmed_report(failure.report),
             )
-            self._jobs.call(partial(self._step, core.WorkerChanged(event)))
+            self._jobs.call(partial(self._step, event))
 
     def _make_event(self, kind: EventKind, at: float | None = None, **fields: Any) -> RemoteEvent:
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
@@ -375,7 +375,7 @@ class Launcher:
             )
         body = registration.model_dump_json().encode()
         answer = link.post("/api/workers/register", body, Registered, timeout_s=timeout_s)
-        self._step(core.GuardRegistered(answer))
+        self._step(answer)
         self._last_error, self._conflict_since = "", inf
         _log.info("Registered at %s", self._url)
         self._report_due.set()

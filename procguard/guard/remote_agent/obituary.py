@@ -15,7 +15,7 @@ from contextlib import closing
 from functools import partial
 
 from procguard.env import Address, TrainerSettings
-from procguard.errors import ProcGuardError, ProtocolError
+from procguard.errors import ProcGuardError
 from procguard.process.exits import Exit
 from procguard.system import proc
 from procguard.system.signals import signal_number
@@ -23,7 +23,7 @@ from procguard.system.threads import JobThread
 from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
-from procguard.wire.codec import decode, encode
+from procguard.wire.codec import encode, try_decode
 from procguard.wire.messages import Ack, Cause, CauseKind, Obituary, Process
 
 _log = logging.getLogger(__name__)
@@ -90,17 +90,10 @@ def _report(address: Address, keys: MemberKeys | None, exit_report: Obituary) ->
             while time.monotonic() < until:
                 transport.send(encode(exit_report))
                 transport.wait(RETRY_INTERVAL_S)
-                if any(_is_ack(frame) for frame in transport.receive(count_max=100)):
+                if any(isinstance(try_decode(frame), Ack) for frame in transport.receive(count_max=100)):
                     return
                 transport.reconnect()  # alternate between IPv4 and IPv6 if the host has both
     except ProcGuardError as error:
         _log.warning("Could not report the worker's exit to the lighthouse: %s", error)
         return
     _log.warning("The lighthouse at %s did not acknowledge the worker's exit", address)
-
-
-def _is_ack(frame: bytes) -> bool:
-    try:
-        return isinstance(decode(frame), Ack)
-    except ProtocolError:
-        return False

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from procguard.errors import UsageError
 from procguard.guard.control.snapshot import WorkerSnapshot
-from procguard.guard.remote.api import RemoteApi, RemoteWorkerView
+from procguard.guard.remote.launchers import Launchers, RemoteWorkerView
 from procguard.guard.remote.messages import (
     LOG_PART_BYTES_MAX,
     Heartbeat,
@@ -55,7 +55,7 @@ class RemoteWorkerList(BaseModel):
 class LauncherRoutes:
     """Call these methods only on the server's event loop, except for the thread-safe ``_on_command``."""
 
-    def __init__(self, remote: RemoteApi, snapshots: Snapshots, pools: Pools) -> None:
+    def __init__(self, remote: Launchers, snapshots: Snapshots, pools: Pools) -> None:
         self._remote = remote
         self._snapshots = snapshots
         self._pools = pools
