@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -45,20 +45,33 @@ def _counter(name: str, text: str, *labels: str) -> CounterMetricFamily:
     return CounterMetricFamily(f"procguard_{name}", text, labels=labels)
 
 
+def _single(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"procguard_{name}", text, value)
+
+
+def _from_fields(
+    views: Mapping[str, object], **metrics: GaugeMetricFamily | CounterMetricFamily
+) -> Iterator[Metric]:
+    """Fill each metric from the field that its keyword names. ``views`` holds each job's view, or None."""
+    for field, metric in metrics.items():
+        for job_id, view in views.items():
+            if view is not None and (value := getattr(view, field)) is not None:
+                metric.add_metric([job_id], value)
+        yield metric
+
+
 def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
     if snapshot is None:
         return
     guard, workers = snapshot.guard, snapshot.workers
-    started = _gauge("guard_start_time_seconds", "Guard start time in Unix seconds.")
-    started.add_metric([], guard.started_at)
-    yield started
+    yield _single("guard_start_time_seconds", "Guard start time in Unix seconds.", guard.started_at)
     state = _gauge("guard_state", "1 for the current state of the guard.", "state")
     for one in GuardState:
         state.add_metric([one.value], float(one == guard.state))
     yield state
-    warnings = _gauge("guard_warnings", "Number of active guard warnings, such as a full disk.")
-    warnings.add_metric([], len(guard.warnings))
-    yield warnings
+    yield _single(
+        "guard_warnings", "Number of active guard warnings, such as a full disk.", len(guard.warnings)
+    )
     by_state = _gauge("workers", "Workers by state.", "state")
     counts = Counter(WorkerState(worker.state) for worker in workers)
     for kind in WorkerState:
@@ -89,14 +102,10 @@ def _worker_metrics(workers: tuple[WorkerSnapshot, ...]) -> Iterator[Metric]:
 def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iterator[Metric]:
     if not has_lighthouse:
         return
-    up = _gauge("lighthouse_up", "1 if the lighthouse is reachable.")
-    up.add_metric([], float(snapshot is not None))
-    yield up
+    yield _single("lighthouse_up", "1 if the lighthouse is reachable.", float(snapshot is not None))
     if snapshot is None:
         return
-    uptime = _gauge("lighthouse_uptime_seconds", "Seconds since the lighthouse started.")
-    uptime.add_metric([], snapshot.uptime_s)
-    yield uptime
+    yield _single("lighthouse_uptime_seconds", "Seconds since the lighthouse started.", snapshot.uptime_s)
     members = _gauge("lighthouse_members", "Replicas by state.", "job_id", "state")
     size = _gauge(
         "lighthouse_quorum_members", "Replicas in the last quorum, or 0 if none has formed.", "job_id"
@@ -120,43 +129,35 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
 
 
 def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
-    failures = _counter("job_failures", "Replicas that failed.", "job_id")
-    departures = _counter("job_departures", "Replicas that left.", "job_id")
-    steps = _counter("job_lost_steps", "Steps that were discarded.", "job_id")
-    lost = _counter("job_lost_seconds", "Seconds of training lost to failures and departures.", "job_id")
-    ratio = _gauge("job_training_time_ratio", "Effective training time ratio.", "job_id")
-    for job in jobs:
-        if (cost := job.cost) is not None:
-            failures.add_metric([job.job_id], cost.failures)
-            departures.add_metric([job.job_id], cost.departures)
-            steps.add_metric([job.job_id], cost.steps_lost)
-            if cost.seconds_settled is not None:
-                lost.add_metric([job.job_id], cost.seconds_settled)
-            if cost.training_ratio is not None:
-                ratio.add_metric([job.job_id], cost.training_ratio)
-    yield from (failures, departures, steps, lost, ratio)
+    return _from_fields(
+        {job.job_id: job.cost for job in jobs},
+        failures=_counter("job_failures", "Replicas that failed.", "job_id"),
+        departures=_counter("job_departures", "Replicas that left.", "job_id"),
+        steps_lost=_counter("job_lost_steps", "Steps that were discarded.", "job_id"),
+        seconds_settled=_counter(
+            "job_lost_seconds", "Seconds of training lost to failures and departures.", "job_id"
+        ),
+        training_ratio=_gauge("job_training_time_ratio", "Effective training time ratio.", "job_id"),
+    )
 
 
 def _health_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     states = _gauge("job_health", "1 for the current health state of the job.", "job_id", "state")
-    metrics: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-        "step": _gauge("job_step", "Number of committed steps.", "job_id"),
-        "commit_age_s": _gauge("job_last_commit_age_seconds", "Time since the last commit.", "job_id"),
-        "step_s": _gauge("job_step_seconds", "Typical time per step.", "job_id"),
-        "expected_replicas": _gauge("job_expected_replicas", "Replicas of the full job.", "job_id"),
-        "goodput": _gauge("job_goodput_ratio", "Productive share of the full job's replica time.", "job_id"),
-        "failed_steps": _counter("job_failed_steps", "Attempted steps that did not commit.", "job_id"),
-        "quarantines": _counter("job_quarantines", "Times that a replica was quarantined.", "job_id"),
-    }
-    for job in jobs:
-        if job.health is None:
-            continue
+    views = {job.job_id: job.health for job in jobs if job.health is not None}
+    for job_id, health in views.items():
         for state in HealthState:
-            states.add_metric([job.job_id, state.name.lower()], float(state is job.health.state))
-        for field, metric in metrics.items():
-            if (value := getattr(job.health, field)) is not None:
-                metric.add_metric([job.job_id], value)
-    yield from (states, *metrics.values())
+            states.add_metric([job_id, state.name.lower()], float(state is health.state))
+    yield states
+    yield from _from_fields(
+        views,
+        step=_gauge("job_step", "Number of committed steps.", "job_id"),
+        commit_age_s=_gauge("job_last_commit_age_seconds", "Time since the last commit.", "job_id"),
+        step_s=_gauge("job_step_seconds", "Typical time per step.", "job_id"),
+        expected_replicas=_gauge("job_expected_replicas", "Replicas of the full job.", "job_id"),
+        goodput=_gauge("job_goodput_ratio", "Productive share of the full job's replica time.", "job_id"),
+        failed_steps=_counter("job_failed_steps", "Attempted steps that did not commit.", "job_id"),
+        quarantines=_counter("job_quarantines", "Times that a replica was quarantined.", "job_id"),
+    )
 
 
 def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
@@ -171,18 +172,14 @@ def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
 
 
 def _checkpoint_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
-    metrics = {
-        "snapshot_age_s": _gauge("job_snapshot_age_seconds", "Age of the newest snapshot.", "job_id"),
-        "mirror_age_s": _gauge("job_mirror_age_seconds", "Age of the newest mirrored snapshot.", "job_id"),
-        "checkpoint_age_s": _gauge("job_checkpoint_age_seconds", "Age of the newest checkpoint.", "job_id"),
-        "checkpoint_step": _gauge("job_checkpoint_step", "Step of the newest checkpoint.", "job_id"),
-        "is_failing": _gauge("job_checkpoint_failing", "1 if the last write failed or is stalled.", "job_id"),
-    }
-    for job in jobs:
-        for field, metric in metrics.items() if job.saved else ():
-            if (value := getattr(job.saved, field)) is not None:
-                metric.add_metric([job.job_id], float(value))
-    yield from metrics.values()
+    return _from_fields(
+        {job.job_id: job.saved for job in jobs},
+        snapshot_age_s=_gauge("job_snapshot_age_seconds", "Age of the newest snapshot.", "job_id"),
+        mirror_age_s=_gauge("job_mirror_age_seconds", "Age of the newest mirrored snapshot.", "job_id"),
+        checkpoint_age_s=_gauge("job_checkpoint_age_seconds", "Age of the newest checkpoint.", "job_id"),
+        checkpoint_step=_gauge("job_checkpoint_step", "Step of the newest checkpoint.", "job_id"),
+        is_failing=_gauge("job_checkpoint_failing", "1 if the last write failed or is stalled.", "job_id"),
+    )
 
 
 def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:

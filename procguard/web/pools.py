@@ -28,7 +28,7 @@ class _Pool:
         self._pending = 0
         self._name = name
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def __call__(self, call: Callable[[], T]) -> T:
         if self._pending >= PENDING_CALLS_MAX:
             raise ApiError(503, f"too many {self._name} in progress", remedy="try again later")
         self._pending += 1
@@ -45,22 +45,13 @@ class Pools:
     """The server's thread pools. Use them only from its event loop."""
 
     def __init__(self) -> None:
-        self._reads = _Pool("reads", READ_THREADS)
-        self._files = _Pool("file operations", FILE_THREADS)
-        self._commands = _Pool("commands", COMMAND_THREADS)
-
-    async def read(self, call: Callable[[], T]) -> T:
-        """Run a quick call on in-memory state."""
-        return await self._reads.run(call)
-
-    async def run_io(self, call: Callable[[], T]) -> T:
-        return await self._files.run(call)
-
-    async def command(self, call: Callable[[], T]) -> T:
-        """Run an operator command, such as stopping a worker, which may block for minutes."""
-        return await self._commands.run(call)
+        self.read = _Pool("reads", READ_THREADS)
+        """Runs quick calls on in-memory state."""
+        self.run_io = _Pool("file operations", FILE_THREADS)
+        self.command = _Pool("commands", COMMAND_THREADS)
+        """Runs operator commands, such as stopping a worker, which may block for minutes."""
 
     def close(self) -> None:
         """Cancel queued calls, and let running calls finish."""
-        for pool in (self._reads, self._files, self._commands):
+        for pool in (self.read, self.run_io, self.command):
             pool.close()
