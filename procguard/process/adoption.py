@@ -56,7 +56,7 @@ class Survivors:
             if worker.adopt(self._records.get(worker_id), self._carriers.get(worker.key, [])):
                 yield worker_id
         for worker_id, record in self._records.items():
-            if worker_id not in self._workers and _is_running(record.pid, record.start_ticks):
+            if worker_id not in self._workers and record.is_running():
                 _log.warning(
                     "%s is no longer in the configuration but is still running (pid %d); run `procguard "
                     "reload` to stop it",
@@ -84,8 +84,3 @@ def _stop_settings(record: Record) -> WorkerConfig:
         return parse_worker(record.worker_id, {**placeholder, **record.ending})
     except UsageError:
         return parse_worker(record.worker_id, placeholder)
-
-
-def _is_running(pid: int | None, start_ticks: int | None) -> bool:
-    stat = proc.find_stat(pid) if pid is not None else None
-    return stat is not None and stat.start_ticks == start_ticks and not stat.ended

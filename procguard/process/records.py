@@ -17,10 +17,14 @@ import logging
 import os
 import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
+
+from procguard.system import proc
+from procguard.system.decoding import resolved
 from procguard.system.files import replace_file
 
 _log = logging.getLogger(__name__)
@@ -46,16 +50,17 @@ class Record:
     """
 
     worker_id: str
-    token: str
+    token: Annotated[str, msgspec.Meta(min_length=2 * KEY_LENGTH, max_length=2 * KEY_LENGTH)]
     boot_id: str
     config_hash: str
     started_at: float
-    pid: int | None = None
-    start_ticks: int | None = None
+    pid: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    start_ticks: Annotated[int, msgspec.Meta(ge=0)] | None = None
     ending: Mapping[str, Any] = field(default_factory=dict)
 
-
-_FIELDS = [each.name for each in fields(Record)]
+    def is_running(self) -> bool:
+        stat = proc.find_stat(self.pid) if self.pid is not None and self.boot_id == proc.boot_id() else None
+        return stat is not None and stat.start_ticks == self.start_ticks and not stat.ended
 
 
 class RecordBook:
@@ -79,7 +84,7 @@ class RecordBook:
     def write(self, record: Record) -> None:
         """Replace the worker's record. A write error is logged, not raised."""
         path = f"{self._directory}/{record.worker_id}.json"
-        content = json.dumps({"version": VERSION, **{name: getattr(record, name) for name in _FIELDS}})
+        content = json.dumps({"version": VERSION, **asdict(record)})
         try:
             replace_file(path, content.encode(), mode=0o644)
         except OSError as error:
@@ -114,22 +119,10 @@ def parse(content: Any) -> Record:
     """Build a record from decoded JSON. Raises ``ValueError``."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise ValueError(f"expected record version {VERSION}")
-    texts = [content.get(name) for name in ("worker_id", "token", "boot_id", "config_hash")]
-    numbers = [content.get(name) for name in ("pid", "start_ticks")]
-    started_at = content.get("started_at")
-    if not all(isinstance(text, str) for text in texts) or len(str(texts[1])) != 2 * KEY_LENGTH:
-        raise ValueError("a field is missing or is not a string")
-    if not all(number is None or (type(number) is int and number >= 0) for number in numbers):
-        raise ValueError("pid or start_ticks is not a number")
-    if type(started_at) not in (int, float):
-        raise ValueError("started_at is not a number")
-    worker_id, token, boot_id, config_hash = map(str, texts)
-    ending = content.get("ending", {})
-    if not isinstance(ending, dict):
-        raise ValueError("ending is not a mapping")
-    return Record(
-        worker_id, token, boot_id, config_hash, float(str(started_at)), numbers[0], numbers[1], ending
-    )
+    try:
+        return msgspec.convert(content, resolved(Record))
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
 
 
 def config_hash(config: Mapping[str, Any]) -> str:

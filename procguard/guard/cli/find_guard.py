@@ -27,7 +27,7 @@ from procguard.env import GUARD_SOCKET, guard_folders, parse_path
 from procguard.errors import ConfigError, GuardUnreachable, UsageError
 from procguard.guard.control.client import user_name
 from procguard.guard.control.registry import Entry, running_guards
-from procguard.guard.control.socket_file import candidate_socket_paths, listener_pid
+from procguard.guard.control.socket_file import candidate_socket_paths, is_listening
 
 GUARDS_SHOWN_MAX = 20
 START_HINT = "Start one with `procguard --config FILE`"
@@ -95,7 +95,7 @@ def _find_by_config(config: Path) -> Path:
         return Path(guard.socket)
     places = candidate_socket_paths(configured_state_file(config), guard_folders())
     for socket_path in places:
-        if _is_listening(socket_path):
+        if is_listening(socket_path):
             return socket_path
     looked = f" (checked {places[0]})" if places else ""
     others = (
@@ -122,14 +122,6 @@ def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None
         if guard.state_file == state_file:
             return guard
     return guards[0] if len(guards) == 1 and not ConfigLoader(config).state_file_varies() else None
-
-
-def _is_listening(socket_path: Path) -> bool:
-    try:
-        return listener_pid(socket_path) is not None
-    except PermissionError:
-        # Assume that another user's guard owns the socket. Connecting to it will report the permission error.
-        return True
 
 
 def configured_state_file(config: Path) -> Path:

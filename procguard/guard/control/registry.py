@@ -14,7 +14,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.guard.control.socket_file import hashed_name, is_private, listener_pid, make_private
+from procguard.guard.control.socket_file import (
+    hashed_name,
+    is_listening,
+    is_private,
+    make_private,
+)
 from procguard.system.files import replace_file
 
 ENTRIES_READ_MAX = 200
@@ -45,22 +50,15 @@ def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
 
 def running_guards(directories: Sequence[Path]) -> list[Entry]:
     """Return the entries of running guards, oldest first."""
-    found = {entry.socket: entry for _, entry in _entries(directories) if _is_listening(entry)}
+    found = {entry.socket: entry for _, entry in _entries(directories) if is_listening(Path(entry.socket))}
     return sorted(found.values(), key=lambda entry: entry.started_at)
 
 
 def remove_stale_entries(directories: Sequence[Path]) -> None:
     for path, entry in _entries(directories):
-        if not _is_listening(entry):
+        if not is_listening(Path(entry.socket)):
             with contextlib.suppress(OSError):
                 path.unlink(missing_ok=True)
-
-
-def _is_listening(entry: Entry) -> bool:
-    try:
-        return listener_pid(Path(entry.socket)) is not None
-    except PermissionError:
-        return True
 
 
 def _entries(directories: Sequence[Path]) -> Iterator[tuple[Path, Entry]]:

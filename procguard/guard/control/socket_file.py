@@ -86,6 +86,14 @@ def listener_pid(path: Path) -> int | None:
             return None
 
 
+def is_listening(socket_path: Path) -> bool:
+    try:
+        return listener_pid(socket_path) is not None
+    except PermissionError:
+        # Assume that another user's guard owns the socket. Connecting to it will report the permission error.
+        return True
+
+
 def is_private(directory: Path) -> bool:
     """Return whether this is a directory (not a symlink) that only the current user can access."""
     try:

@@ -36,7 +36,6 @@ from procguard.process.exits import StopReason
 from procguard.process.manager import ProcessManager
 from procguard.process.orphans import find_by_token
 from procguard.process.records import RecordBook
-from procguard.system import proc
 
 _log = logging.getLogger(__name__)
 
@@ -255,10 +254,5 @@ def _workers_with_live_processes(worker_ids: Collection[str], state_dir: Path) -
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
     tagged = {keys[key] for key in find_by_token(keys.keys())}
-    boot = proc.boot_id()
-    recorded = set()
-    for worker_id, record in book.read_all().items():
-        stat = proc.find_stat(record.pid) if record.pid is not None and record.boot_id == boot else None
-        if stat is not None and stat.start_ticks == record.start_ticks and not stat.ended:
-            recorded.add(worker_id)
+    recorded = {worker_id for worker_id, record in book.read_all().items() if record.is_running()}
     return tagged | (recorded & set(worker_ids))
