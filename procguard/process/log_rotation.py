@@ -14,7 +14,6 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from procguard.errors import UsageError
@@ -38,8 +37,7 @@ class LogFiles:
     Thread-safe. ``tail``, ``read`` and ``close`` block during a rotation, but ``open`` does not.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._files: dict[Path, LogFile] = {}
         self._lock = threading.Lock()
         self._closing = threading.Event()
@@ -167,9 +165,9 @@ class LogFiles:
             return self._files.setdefault(path, LogFile(path))
 
     def _run(self) -> None:
-        pause_s, checked_at = CHECK_INTERVAL_S, self._clock()
+        pause_s, checked_at = CHECK_INTERVAL_S, time.monotonic()
         while not self._closing.wait(pause_s):
-            now = self._clock()
+            now = time.monotonic()
             try:
                 pause_s = self.rotate(now - checked_at)
             except Exception:  # noqa: BLE001 - log the bug and keep rotating
@@ -202,7 +200,7 @@ class LogFiles:
 
     def _log_throttled(self, about: str, text: str) -> None:
         """Log ``text`` as an error, at most once per minute for each ``about`` key."""
-        now = self._clock()
+        now = time.monotonic()
         if now >= self._next_report_at.get(about, now):
             self._next_report_at[about] = now + REPORT_INTERVAL_S
             _log.error("%s", text)

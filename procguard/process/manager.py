@@ -391,8 +391,6 @@ class ProcessManager:
                     orphans=OrphanFinder(),
                     end_orphans=self._sweeper.request,
                     publish=self._publish,
-                    clock=time.monotonic,
-                    wall_clock=time.time,
                 )
                 loop.call_soon(self._sweeper.reap)
             return self._cached_context
@@ -449,25 +447,22 @@ class ProcessManager:
     ) -> dict[str, Future[bool]]:
         """Submit stop requests without waiting. ``with_all`` is True when stopping all workers."""
 
-        def ask(worker: Worker, stop: Stop) -> Callable[[Future[bool]], None]:
-            def stop_one(future: Future[bool]) -> None:
-                runs = worker.lifecycle.state in (*_RUNNING, WorkerState.WAITING)
-                worker.stopped_by_stop_all = with_all and (runs or worker.stopped_by_stop_all)
-                worker.stop(future, stop, force=force)
+        def stop_one(worker: Worker, stop: Stop, future: Future[bool]) -> None:
+            runs = worker.lifecycle.state in (*_RUNNING, WorkerState.WAITING)
+            worker.stopped_by_stop_all = with_all and (runs or worker.stopped_by_stop_all)
+            worker.stop(future, stop, force=force)
 
-            return stop_one
-
-        return {worker.config.worker_id: self._submit(ask(worker, stop)) for worker, stop in stops.items()}
+        return {
+            worker.config.worker_id: self._submit(partial(stop_one, worker, stop))
+            for worker, stop in stops.items()
+        }
 
     def _restart(self, workers: Iterable[Worker]) -> dict[str, Future[bool]]:
-        def ask(worker: Worker) -> Callable[[Future[bool]], None]:
-            def restart_one(future: Future[bool]) -> None:
-                worker.stop(Future(), Stop(StopReason.OPERATOR, "to be restarted"), force=False)
-                worker.start(future, 0.0, worker.environment, worker.output)
+        def restart_one(worker: Worker, future: Future[bool]) -> None:
+            worker.stop(Future(), Stop(StopReason.OPERATOR, "to be restarted"), force=False)
+            worker.start(future, 0.0, worker.environment, worker.output)
 
-            return restart_one
-
-        return {worker.config.worker_id: self._submit(ask(worker)) for worker in workers}
+        return {worker.config.worker_id: self._submit(partial(restart_one, worker)) for worker in workers}
 
     def _release_all(self, context: WorkerContext) -> None:
         for worker in self._workers.values():
@@ -510,7 +505,7 @@ class OrphanSweeper:
     def reap(self) -> None:
         context = self._context()
         context.orphans.reap(self._managed_pids())
-        context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
+        context.loop.call_at("orphans", time.monotonic() + ORPHANS_INTERVAL_S, self.reap)
 
     def _managed_pids(self) -> list[int]:
         """Return the PIDs of the workers' main processes and of the ``Reaper``, which are not orphans."""

@@ -15,7 +15,7 @@ import logging
 import os
 import signal as signals
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
@@ -66,8 +66,6 @@ _STOP_SETTINGS = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_
 NO_PID = -1
 """A placeholder for an unknown main PID. It matches no process or session."""
 
-Clock = Callable[[], float]
-
 
 @dataclass(frozen=True, slots=True)
 class Output:
@@ -101,8 +99,6 @@ class WorkerContext:
     logs: Path
     end_orphans: Callable[[Worker, bool], None]
     publish: Callable[[WorkerEvent], None]
-    clock: Clock = time.monotonic
-    wall_clock: Clock = time.time
 
 
 class Worker:
@@ -272,7 +268,7 @@ class Worker:
 
     def _kill_orphans(self) -> None:
         """Send SIGKILL to the orphans. Resource trackers are spared for ``TRACKER_GRACE_S``."""
-        now = self._context.clock()
+        now = time.monotonic()
         if self._trackers and self._kill_trackers_at == inf:
             self._kill_trackers_at = now + TRACKER_GRACE_S
             self._context.loop.call_at((self, "trackers"), self._kill_trackers_at, self._kill_orphans)
@@ -292,7 +288,7 @@ class Worker:
             self._context.end_orphans(self, self._killing)
         elif not self._orphan_search_scheduled:
             self._orphan_search_scheduled = True
-            due = self._context.clock() + ORPHAN_SEARCH_INTERVAL_S
+            due = time.monotonic() + ORPHAN_SEARCH_INTERVAL_S
             self._context.loop.call_at((self, "orphans"), due, self._search_again)
 
     def _search_again(self) -> None:
@@ -301,7 +297,7 @@ class Worker:
             self._context.end_orphans(self, self._killing)
 
     def _handle_event(self, event: lifecycle.Event) -> None:
-        effects = self.lifecycle.step(event, self._context.clock())
+        effects = self.lifecycle.step(event, time.monotonic())
         for effect in effects:
             self._perform(effect)
         self._context.loop.call_at(
@@ -335,7 +331,7 @@ class Worker:
         self, effect: lifecycle.PublishStarted | lifecycle.PublishExit | lifecycle.PublishUnkillable
     ) -> None:
         self._update_status()
-        now = self._context.wall_clock()
+        now = time.time()
         if isinstance(effect, lifecycle.PublishExit):
             self._context.publish(WorkerEnded(self._name, effect.exit, now))
         elif isinstance(effect, lifecycle.PublishStarted):
@@ -384,9 +380,10 @@ class Worker:
                 pid_file.prepare()
                 undo.callback(pid_file.remove_temp_file)
             undo.callback(self._release_log_files)
-            stdout, stderr = opened.enter_context(self._opened_log_files())
+            output = self.output or Output(self.log_file, self.error_file)
+            stdout, stderr = (self._open_output(each, opened) for each in (output.stdout, output.stderr))
             self._forward_output()
-            token, now = records.new_token(self._name), self._context.wall_clock()
+            token, now = records.new_token(self._name), time.time()
             ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
             records.write(intent)
@@ -400,8 +397,8 @@ class Worker:
                 environment=environment_of(os.environ, config.env, self.environment, token),
                 stdout=stdout,
                 stderr=stderr,
-                inherit_stdin=bool(self.output and self.output.foreground),
-                forker=self.output.forker if self.output else None,
+                inherit_stdin=output.foreground,
+                forker=output.forker,
             )
             record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
             records.write(record)
@@ -491,32 +488,23 @@ class Worker:
             self._token,
             proc.boot_id(),
             self._config_hash_at_start,
-            self._started_at or self._context.wall_clock(),
+            self._started_at or time.time(),
             process.pid,
             process.start_ticks,
             self.config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True),
         )
 
-    @contextlib.contextmanager
-    def _opened_log_files(self) -> Iterator[list[int]]:
+    def _open_output(self, target: Path | int, opened: contextlib.ExitStack) -> int:
         rotation, log_files = self.config.log_rotation, self._context.log_files
-        wanted = (self.output.stdout, self.output.stderr) if self.output else (self.log_file, self.error_file)
-        opened: list[int] = []
-        try:
-            for path in wanted:
-                if isinstance(path, int):
-                    opened.append(os.dup(path))
-                    continue
-                try:
-                    opened.append(
-                        log_files.open(path, bytes_max=rotation.max_bytes, backups=rotation.backups)
-                    )
-                except UsageError as error:
-                    raise UsageError(f"{self._name}: {error}") from None
-            yield opened
-        finally:
-            for descriptor in opened:
-                os.close(descriptor)
+        if isinstance(target, int):
+            descriptor = os.dup(target)
+        else:
+            try:
+                descriptor = log_files.open(target, bytes_max=rotation.max_bytes, backups=rotation.backups)
+            except UsageError as error:
+                raise UsageError(f"{self._name}: {error}") from None
+        opened.callback(os.close, descriptor)
+        return descriptor
 
     def _configured_pid_file(self) -> PidFile | None:
         return PidFile(self._name, Path(self.config.pid_file)) if self.config.pid_file else None
@@ -542,9 +530,9 @@ class Worker:
         return self.config.worker_id
 
     def _update_status(self) -> None:
-        context, state = self._context, self.lifecycle.state
+        state = self.lifecycle.state
         runs = self._process is not None and state in _STATES_WITH_PID
-        wait_s = self.lifecycle.start_at - context.clock()
+        wait_s = self.lifecycle.start_at - time.monotonic()
         self.status = WorkerStatus(
             worker_id=self._name,
             state=state,
@@ -554,7 +542,7 @@ class Worker:
             last_exit=self.lifecycle.last_exit,
             log_file=str(self.log_file),
             adopted=runs and self._process is not None and self._process.is_adopted,
-            next_start_at=context.wall_clock() + wait_s if wait_s < inf else None,
+            next_start_at=time.time() + wait_s if wait_s < inf else None,
             error_file=str(self.error_file),
             outdated=runs and self._config_hash_at_start not in (self._config_hash, self._legacy_hash),
         )
