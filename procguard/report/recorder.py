@@ -29,6 +29,7 @@ from procguard.report.totals import build_report
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import printable
+from procguard.system.threads import start_thread
 from procguard.transport.base import MemberTransport
 from procguard.wire.codec import try_decode
 from procguard.wire.feed_messages import NOTES_MAX, EventCause, EventKind, FeedAnswer, FeedEvent, FeedRequest
@@ -87,11 +88,13 @@ class Recorder:
         self._stop_following, self._stop_writing = threading.Event(), threading.Event()
         self._wake = threading.Event()
         self._follower: threading.Thread | None = None
-        self._writer = _start(self._keep_writing)
+        self._writer = start_thread("procguard-report", self._keep_writing)
 
     def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
         """Take the events from a lighthouse."""
-        self._follower = self._follower or _start(lambda: self._follow(connect, job_id))
+        self._follower = self._follower or start_thread(
+            "procguard-report", lambda: self._follow(connect, job_id)
+        )
 
     def explain(
         self,
@@ -331,9 +334,3 @@ class Recorder:
         if not self._has_warned:
             self._has_warned = True
             _log.warning("%s", printable(f"Cannot write the job's report to {self._directory()}: {problem}"))
-
-
-def _start(run: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=run, name="procguard-report", daemon=True)
-    thread.start()
-    return thread

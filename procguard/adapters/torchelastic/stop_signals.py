@@ -11,10 +11,11 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import socket
 import threading
 from collections.abc import Callable
 from functools import cache, partial
+
+from procguard.system.signal_relay import SignalRelay
 
 _log = logging.getLogger(__name__)
 
@@ -28,13 +29,8 @@ def on_stop_signal(callback: Callable[[], None]) -> None:
             "Not in the main thread: other nodes will detect a SIGTERM only after this process exits"
         )
         return
-    reader, writer = socket.socketpair()
-    writer.setblocking(False)
     _disable_wakeup_fd_after_fork()
-    signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-    threading.Thread(
-        target=_wait, args=(reader, writer, callback), name="procguard-signals", daemon=True
-    ).start()
+    SignalRelay(lambda number: callback() if number in STOP_SIGNALS else None)
 
 
 @cache
@@ -44,11 +40,3 @@ def _disable_wakeup_fd_after_fork() -> None:
     Otherwise, a signal sent to a forked worker would be mistaken for a signal sent to the agent.
     """
     os.register_at_fork(after_in_child=partial(signal.set_wakeup_fd, -1))
-
-
-def _wait(reader: socket.socket, writer: socket.socket, callback: Callable[[], None]) -> None:
-    """``writer`` is passed only to keep it from being garbage collected and closed."""
-    while number := reader.recv(1):
-        if number[0] in STOP_SIGNALS:
-            callback()
-    writer.close()

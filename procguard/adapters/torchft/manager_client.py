@@ -38,7 +38,7 @@ from procguard.adapters.torchft.rank_member import (
 )
 from procguard.adapters.torchft.results import QuorumResult
 from procguard.aliases import keep_old_names
-from procguard.errors import ProtocolError, UsageError
+from procguard.errors import UsageError
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
 
 DEFAULT_QUORUM_TIMEOUT = timedelta(seconds=60)
@@ -212,7 +212,7 @@ class ManagerClient:
                 transport.send(MANAGER.encode(message))
                 transport.wait(min(RETRY_S, left_s))
                 for frame in transport.receive(RECEIVE_MAX):
-                    answer = _try_decode(frame)
+                    answer = MANAGER.try_decode(frame)
                     if isinstance(answer, kind):
                         return answer
         finally:
@@ -222,13 +222,6 @@ class ManagerClient:
 def _connect(endpoint: Endpoint) -> ZmqMemberTransport:
     keys = endpoint.keys.within_group() if endpoint.keys else None
     return ZmqMemberTransport(endpoint.address.host, endpoint.address.port, keys)
-
-
-def _try_decode(frame: bytes) -> object:
-    try:
-        return MANAGER.decode(frame)
-    except ProtocolError:  # for example, a reply from another ProcGuard version
-        return None
 
 
 keep_old_names(__name__)

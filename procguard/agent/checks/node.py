@@ -10,7 +10,6 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from procguard.admin.query import Observer
@@ -24,6 +23,7 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
 from procguard.process.command_runner import CommandRunner
+from procguard.system import proc
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
@@ -33,7 +33,6 @@ from procguard.wire.messages import clipped
 
 _log = logging.getLogger(__name__)
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 UNEXPLAINED_FAILURES = 2
 RETIREMENT_TIMEOUT_S = 20.0
 NAME_CHARS_MAX = 200
@@ -128,11 +127,9 @@ class NodeChecks:
 
     def _identity(self) -> tuple[str, tuple[str, ...]]:
         """Return the host and its hardware. A new container has another host name, but the same GPUs."""
-        host, boot_id = socket.gethostname(), ""
+        host, boot_id = socket.gethostname(), proc.boot_id()
         if self._rendezvous:
             host = f"{host} ({self._rendezvous.address})"[:NAME_CHARS_MAX]
-        with suppress(OSError):
-            boot_id = BOOT_ID.read_text(encoding="ascii").strip()
         return host, tuple(f"{boot_id}/{name}" for name in self._hardware.gpu_uuids[:NAMES_MAX] or [host])
 
 

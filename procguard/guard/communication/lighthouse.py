@@ -36,6 +36,7 @@ from procguard.guard.communication.base import (
     WorkerFailure,
 )
 from procguard.system import proc
+from procguard.system.threads import start_thread
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.key_files import find_interactive_key, read_member
@@ -133,10 +134,7 @@ class LighthouseAdapter(CommunicationAdapter):
             observer = Observer(self._connect())
             self._closing = self._transport_lost = False
             wakeup = self._wakeup = Wakeup()
-            self._thread = threading.Thread(
-                target=self._run, args=(observer, wakeup), name="procguard-lighthouse-watch", daemon=True
-            )
-            self._thread.start()
+            self._thread = start_thread("procguard-lighthouse-watch", self._run, observer, wakeup)
             if not self._changed.wait_for(lambda: self._snapshot_count > 0, self._timeout_s):
                 _log.warning("No response from the lighthouse at %s:%d; retrying", self._host, self._port)
 

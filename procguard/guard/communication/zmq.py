@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from procguard.errors import ProtocolError, UsageError
 from procguard.guard.communication.base import CommandAnswer, CommunicationAdapter, encode_arguments
 from procguard.guard.communication.workers import WorkerConnections
+from procguard.system.threads import start_thread
 from procguard.transport.base import Frame, HandshakeFailed, LighthouseTransport
 from procguard.transport.zmq.lighthouse_transport import ZmqLighthouseTransport
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard
@@ -128,13 +129,9 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             self._assumed_alive.clear()
             self._transport, self._closing = transport, False
             self._address = self._address_of(transport.port)
-            self._thread = threading.Thread(
-                target=self._run,
-                args=(transport, self._connections, self._exit_event),
-                name="procguard-workers",
-                daemon=True,
+            self._thread = start_thread(
+                "procguard-workers", self._run, transport, self._connections, self._exit_event
             )
-            self._thread.start()
 
     def close(self) -> None:
         with self._lock:

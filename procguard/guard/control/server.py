@@ -31,6 +31,7 @@ from procguard.guard.control.protocol import (
 from procguard.guard.control.registry import Entry, register, remove_stale_entries
 from procguard.guard.control.socket_file import listen_at, open_listener
 from procguard.system.after_fork import close_in_children
+from procguard.system.threads import start_thread
 
 CONNECTIONS_MAX = 64
 IDLE_TIMEOUT_S = 60.0
@@ -153,9 +154,7 @@ class ControlServer:
         refusal = "" if self._admit(connection) else f"is busy with {CONNECTIONS_MAX} requests"
         if not refusal:
             try:
-                threading.Thread(
-                    target=self._serve, args=(connection,), name="procguard-verbs", daemon=True
-                ).start()
+                start_thread("procguard-verbs", self._serve, connection)
                 return
             except RuntimeError as error:
                 refusal = f"cannot process the request: {error}"

@@ -21,6 +21,7 @@ from procguard.guard.monitoring.reports import STDERR_BYTES_MAX, FailureReports,
 from procguard.process.exits import Exit
 from procguard.process.health.events import Failed
 from procguard.process.health.stacks import take_stacks, threads
+from procguard.system.threads import start_thread
 
 _log = logging.getLogger(__name__)
 
@@ -85,11 +86,9 @@ class FailureDelivery:
         self._changed = threading.Condition()
         self._closed = False
         self._threads = [
-            threading.Thread(target=self._callback_loop, name="procguard-failures", daemon=True),
-            threading.Thread(target=self._report_writer_loop, name="procguard-reports", daemon=True),
+            start_thread("procguard-failures", self._callback_loop),
+            start_thread("procguard-reports", self._report_writer_loop),
         ]
-        for thread in self._threads:
-            thread.start()
 
     def deliver(self, failures: Sequence[FailureDetails]) -> None:
         """Queue failures for the callback, without blocking. Calls to the callback never overlap."""

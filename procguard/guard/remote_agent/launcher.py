@@ -53,7 +53,7 @@ from procguard.process.exits import Exit, Stop
 from procguard.process.manager import ProcessManager
 from procguard.process.restart_policy import DOUBLINGS_MAX, RestartPolicy
 from procguard.process.stop_signals import Terminal, stop_signals
-from procguard.system.threads import JobThread
+from procguard.system.threads import JobThread, start_thread
 
 _log = logging.getLogger(__name__)
 
@@ -195,9 +195,7 @@ class Launcher:
             self._log_error_once(error)
         self._step(core.LauncherStarted(adopted))
         for target in (self._poll_commands, self._report_events, self._ship_logs):
-            thread = threading.Thread(target=target, name=f"procguard{target.__name__}", daemon=True)
-            self._threads.append(thread)
-            thread.start()
+            self._threads.append(start_thread(f"procguard{target.__name__}", target))
 
     def _wait(self) -> None:
         with self._lock:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
 from http.server import ThreadingHTTPServer
@@ -11,6 +10,7 @@ from typing import Any
 
 from procguard.errors import UsageError
 from procguard.system.network.servers import DeadlineRequestHandler, listening_socket
+from procguard.system.threads import start_thread
 
 PORT_ENV_VAR = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"
@@ -40,10 +40,7 @@ class HealthPort:
         self._server.socket.close()
         self._server.socket = listener
         self.port: int = listener.getsockname()[1]
-        self._thread = threading.Thread(
-            target=self._server.serve_forever, name="procguard-health-port", daemon=True
-        )
-        self._thread.start()
+        self._thread = start_thread("procguard-health-port", self._server.serve_forever)
 
     def close(self) -> None:
         self._server.shutdown()
