@@ -93,7 +93,9 @@ class RankMember:
         group_rank: int,
         connect_timeout_s: float,
         join: Join,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._clock = clock
         self._group = group
         self._group_rank = group_rank
         self._machine = StepMachine(StepOptions(), group.replica_id, group_rank, group.world_size)
@@ -142,7 +144,7 @@ class RankMember:
             quorum = current_round.quorum = current_round.quorum or self._request_with_retry(
                 current_round, request
             )
-            machine.begin(current_round, time.monotonic())
+            machine.begin(current_round, self._clock())
             membership.update_status(step=request.step, phase=Phase.COMPUTE)
             if last is not None and is_same_standing_quorum(quorum, last.quorum):
                 result = replace(last.result, max_step=request.step)
@@ -150,7 +152,7 @@ class RankMember:
                 result = compute_quorum_result(
                     quorum, self._group.replica_id, self._group_rank, request.init_sync
                 )
-            self._entered = _EnteredQuorum(quorum, result, begun, time.monotonic())
+            self._entered = _EnteredQuorum(quorum, result, begun, self._clock())
             self._origin.enter(quorum, result)
             return result
 
@@ -160,10 +162,10 @@ class RankMember:
         A single-rank group requests another quorum. In a multi-rank group, the other ranks may already be
         using the quorum, so this rank aborts the quorum's collectives, which fails the step.
         """
-        deadline = time.monotonic() + current_round.timeout.total_seconds()
+        deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()
         self._member().update_status(step=request.step, phase=Phase.QUORUM)
-        while (left_s := deadline - time.monotonic()) > 0:
+        while (left_s := deadline - self._clock()) > 0:
             quorum = self._request(current_round, request, left_s)
             if self._abort.install(quorum):
                 return quorum
@@ -174,7 +176,7 @@ class RankMember:
 
     def _request(self, current_round: Round, request: QuorumRequest, timeout_s: float) -> Quorum:
         membership, group, last = self._member(), self._group, self._entered
-        is_quick = last is not None and time.monotonic() - last.joined_at <= QUORUM_REUSE_INTERVAL_MAX_S
+        is_quick = last is not None and self._clock() - last.joined_at <= QUORUM_REUSE_INTERVAL_MAX_S
         participant = Participant(
             replica_id=group.replica_id,
             incarnation=membership.incarnation,
@@ -216,7 +218,7 @@ class RankMember:
                 ) from error
             self._rounds.mark_vote_done()
             if self._machine.round is not None:
-                self._machine.finish(self._machine.round, committed, time.monotonic())
+                self._machine.finish(self._machine.round, committed, self._clock())
             self._origin.record_vote(step, commits, committed)
             membership.update_status(step=self._origin.step)
             return committed
