@@ -28,7 +28,7 @@ from tests.cli.guards import Guard, environ_of, python, worker
 from tests.guard.processes import lives
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY
-from tests.harness.waiting import lines
+from tests.harness.waiting import lines, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(8)]
 
@@ -554,7 +554,8 @@ def test_a_corrupt_state_file_is_renamed_and_running_workers_are_still_adopted(t
         guard.state_file.write_text("{")
         guard.start()
         assert guard.until_running("a") == pids
-        assert guard.ask("tasks")["workers"] == {"a": ["s0"]}
+        # The guard shows an adopted worker before it has created its tasks again.
+        until(lambda: guard.ask("tasks")["workers"] == {"a": ["s0"]}, "the task of the adopted worker")
         assert "broken-1" in guard.printed
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
