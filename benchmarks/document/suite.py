@@ -28,6 +28,7 @@ SUITE = (
     Benchmark("streaming", 1),
     Benchmark("warm_restart", 3),
     Benchmark("checkpoint", 12),
+    Benchmark("many_ranks", 2),
     Benchmark("monitoring", 1),
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("step_cost", 2),

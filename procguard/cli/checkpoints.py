@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
@@ -31,10 +31,10 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON obj
 
 @click.group()
 def checkpoints() -> None:
-    """List, verify, and export checkpoints.
+    """List, verify, complete, and export checkpoints.
 
     DIR is a job's checkpoint_dir, which may be the URL of a bucket, or the directory of one checkpoint. These
-    commands never change it, and do not need PyTorch.
+    commands do not need PyTorch, and only complete writes to DIR.
     """
 
 
@@ -78,6 +78,26 @@ def verify(ctx: click.Context, location: str, step: int | None, as_json: bool) -
     if as_json:
         _print_json(directory=location, ok=is_ok, checkpoints=results)
     ctx.exit(0 if is_ok else 1)
+
+
+@checkpoints.command()
+@_directory
+@click.option("--step", type=click.IntRange(0), help="The checkpoint to complete. Default: the newest.")
+def complete(location: str, step: int | None) -> None:
+    """Add the metadata that PyTorch's dcp.load needs to a large checkpoint.
+
+    Small checkpoints already have it. Resuming, verifying, and exporting do not need it.
+    """
+    with _opened(location) as directory:
+        step = _steps(directory, location, step)[0]
+        try:
+            with _progress(f"Completing step {step}", "{} parts".format) as on_progress:
+                directory.complete(step, on_progress)
+        except Damaged as error:
+            raise Damaged(f"step {step} is damaged: {error}; choose another with --step") from None
+        except OSError as error:
+            raise CheckpointError(f"cannot complete step {step} in {location!r}: {error}") from None
+        click.echo(f"{printable(str(directory.path / directory.place_of(step)))} is ready for dcp.load")
 
 
 @checkpoints.command()
@@ -173,6 +193,7 @@ def _row(summary: Summary) -> tuple[str, ...]:
     when = f"{datetime.fromtimestamp(summary.time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
     status = {True: "job finished", False: "job not finished", None: "unknown"}[summary.finished]
     status += "; the model has NaN or infinite values" * summary.non_finite
+    status += "; dcp.load needs `procguard checkpoints complete`" * summary.lacks_dcp_metadata
     return str(summary.step), when, format_bytes(summary.bytes), status
 
 
@@ -195,7 +216,7 @@ def _new_file(path: Path) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def _progress(label: str) -> Iterator[OnProgress]:
+def _progress(label: str, describe: Callable[[int], str] = format_bytes) -> Iterator[OnProgress]:
     """Show progress on stderr: in one line on a terminal, and otherwise in a new line every few seconds."""
     is_terminal = sys.stderr is not None and sys.stderr.isatty()
     interval_s = TERMINAL_PROGRESS_S if is_terminal else LOG_PROGRESS_S
@@ -204,7 +225,7 @@ def _progress(label: str) -> Iterator[OnProgress]:
     def show(done: int, total: int) -> None:
         nonlocal shown_at
         if (now := time.monotonic()) - shown_at >= interval_s:
-            shown_at, line = now, f"{label}: {100 * done // total}% of {format_bytes(total)}"
+            shown_at, line = now, f"{label}: {100 * done // total}% of {describe(total)}"
             click.echo(f"\r{line}" if is_terminal else line, nl=not is_terminal, err=True)
 
     try:

@@ -6,18 +6,23 @@ offsets. PyTorch keeps both formats backward compatible. ProcGuard writes pickle
 
 from __future__ import annotations
 
+import io
 import pickle  # noqa: TID251  # only writes
 import zipfile
-from collections.abc import Iterable
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import cache, lru_cache
 from math import prod
 from typing import Any, BinaryIO, NamedTuple
 
-from procguard.snapshots.format import Chunk, KeyPath, Part, TensorNode, chunks_by_tensor, leaves, skeleton
+from procguard.snapshots.format import Chunk, KeyPath, Part, TensorNode, leaves, skeleton
 
 METADATA = ".metadata"
 NON_TENSOR_FILE = "__values.distcp"
 _PROTOCOL = 2
+_HEADER = pickle.PROTO + bytes([_PROTOCOL])
 _DCP = "torch.distributed.checkpoint"
 
 
@@ -57,36 +62,70 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
     return ChunkLocation(start, entry.CRC, (first, file.tell() - first))
 
 
-def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
-    """Write the non-tensor values to ``file``, and return the contents of ``.metadata``.
+def write_metadata(
+    parts: Iterable[Part],
+    new_file: Callable[[str], AbstractContextManager[BinaryIO]],
+    on_progress: Callable[[], None],
+) -> dict[str, int]:
+    """Write the files that only ``dcp.load`` reads, with one part in memory. Return the CRC-32 of each.
 
-    ``parts`` has one entry per rank. DCP stores one value per key, so the lowest rank wins if ranks disagree.
+    ``parts`` are in the order of their ranks. DCP stores one value per key, so the lowest rank's wins.
     """
-    chunks = chunks_by_tensor(parts)
-    described: dict[str, Any] = {}
+    checksums = {NON_TENSOR_FILE: 0, METADATA: 0}
+    with new_file(METADATA) as metadata, new_file(NON_TENSOR_FILE) as values:
+        for name, piece in _metadata_pieces(parts):
+            (metadata if name == METADATA else values).write(piece)
+            checksums[name] = zlib.crc32(piece, checksums[name])
+            on_progress()
+    return checksums
+
+
+def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
+    """Yield the name of a file and its next bytes."""
     paths: dict[str, KeyPath] = {}
-    stored: dict[Any, Any] = {}
+    nodes: dict[str, TensorNode] = {}
+    boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
+    position = 0
+    yield (
+        METADATA,
+        _HEADER + _instance("metadata", "Metadata") + pickle.MARK + _emit("storage_data") + pickle.MARK,
+    )
     for part in parts:
         for path, value in leaves(skeleton(part)):
-            joined = ".".join(map(str, path))
-            key = value.key if isinstance(value, TensorNode) else joined
+            key = value.key if isinstance(value, TensorNode) else _joined(path)
             if key in paths:
                 continue
             # DCP rejects different paths that flatten to the same key.
-            paths[key] = path if key == joined else (key,)
+            paths[key] = path if key == _joined(path) else (key,)
             if isinstance(value, TensorNode):
-                held = chunks.get((key, value.group), [])
-                described[key] = _tensor_metadata(value, [chunk for _, chunk in held])
-                for rank, chunk in held:
-                    name = data_file(rank, chunk.file)
-                    stored[_index(key, _size(chunk.offsets))] = _location(name, *chunk.record)
+                nodes[key], boxes[key, value.group] = value, {}
             else:
-                first = file.tell()
-                _archive(file, pickle.dumps(value, _PROTOCOL)).close()
-                described[key] = _object("metadata", "BytesStorageMetadata", {})
-                stored[_index(key, None)] = _location(NON_TENSOR_FILE, first, file.tell() - first)
-    fields = {"state_dict_metadata": described, "planner_data": paths, "storage_data": stored}
-    return _pickled(_object("metadata", "Metadata", fields | {"storage_meta": None, "version": "1.0.0"}))
+                _archive(record := io.BytesIO(), pickle.dumps(value, _PROTOCOL)).close()
+                yield NON_TENSOR_FILE, record.getvalue()
+                yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (position, record.tell()))
+                position += record.tell()
+        items = []
+        for chunk in part.chunks:
+            held, offsets = boxes.get((chunk.key, chunk.group)), _size(chunk.offsets)
+            if held is not None and offsets not in held:
+                held[offsets] = _box(chunk.offsets, chunk.sizes)
+                items.append(
+                    _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
+                )
+        yield METADATA, b"".join(items)
+    yield METADATA, pickle.DICT + _emit("state_dict_metadata") + pickle.MARK
+    for key in paths:
+        if node := nodes.get(key):
+            described = _tensor_metadata(node, [*boxes[key, node.group].values()])
+        else:
+            described = _object("metadata", "BytesStorageMetadata", {})
+        yield METADATA, _emit(key) + described.code
+    rest = _items({"planner_data": paths, "storage_meta": None, "version": "1.0.0"})
+    yield METADATA, pickle.DICT + rest + pickle.DICT + pickle.BUILD + pickle.STOP
+
+
+def _joined(path: KeyPath) -> str:
+    return ".".join(map(str, path))
 
 
 class _Appender:
@@ -107,32 +146,37 @@ def _archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:
     return archive
 
 
-def _tensor_metadata(node: TensorNode, chunks: list[Chunk]) -> _Opcodes:
+def _tensor_metadata(node: TensorNode, boxes: list[_Opcodes]) -> _Opcodes:
     layout = _call("torch.serialization", "_get_layout", "torch.strided")
     contiguous = _call(f"{_DCP}.metadata", "_MEM_FORMAT_ENCODING", 0)
     properties = _object(
         "metadata", "TensorProperties", (_global("torch", node.dtype), layout, False, contiguous, False)
     )
-    boxes = [
-        _object(
-            "metadata", "ChunkStorageMetadata", {"offsets": _size(each.offsets), "sizes": _size(each.sizes)}
-        )
-        for each in chunks
-    ]
-    fields = {"properties": properties, "size": _size(node.shape), "chunks": boxes}
+    fields = {"properties": properties, "size": _size(tuple(node.shape)), "chunks": boxes}
     return _object("metadata", "TensorStorageMetadata", fields)
 
 
-def _index(key: str, offsets: _Opcodes | None) -> _Opcodes:
-    return _object("metadata", "MetadataIndex", {"fqn": key, "offset": offsets, "index": None})
+def _storage_item(key: str, offsets: _Opcodes | None, name: str, record: tuple[int, int]) -> bytes:
+    """Return a key of ``storage_data`` and its value."""
+    return _storage_template() % tuple(map(_emit, (key, offsets, name, *record)))
 
 
-def _location(name: str, offset: int, length: int) -> _Opcodes:
-    return _object("filesystem", "_StorageInfo", {"relative_path": name, "offset": offset, "length": length})
+@cache
+def _storage_template() -> bytes:
+    gap = _Opcodes(b"%b")
+    index = _object("metadata", "MetadataIndex", {"fqn": gap, "offset": gap, "index": None})
+    location = _object("filesystem", "_StorageInfo", {"relative_path": gap, "offset": gap, "length": gap})
+    return index.code + location.code
 
 
-def _size(extents: Iterable[int]) -> _Opcodes:
-    return _call("torch", "Size", tuple(extents))
+@lru_cache(maxsize=1024)  # a rank's thousands of chunks have few distinct boxes
+def _box(offsets: tuple[int, ...], sizes: tuple[int, ...]) -> _Opcodes:
+    return _object("metadata", "ChunkStorageMetadata", {"offsets": _size(offsets), "sizes": _size(sizes)})
+
+
+@lru_cache(maxsize=1024)
+def _size(extents: tuple[int, ...]) -> _Opcodes:
+    return _call("torch", "Size", extents)
 
 
 # ``pickle.dumps`` would have to import PyTorch's classes, so the helpers below emit pickle opcodes directly.
@@ -151,9 +195,16 @@ def _call(module: str, name: str, *arguments: Any) -> _Opcodes:
     return _Opcodes(_global(module, name).code + _emit(arguments) + pickle.REDUCE)
 
 
+def _instance(module: str, name: str) -> bytes:
+    return _global(f"{_DCP}.{module}", name).code + pickle.EMPTY_TUPLE + pickle.NEWOBJ
+
+
 def _object(module: str, name: str, state: Any) -> _Opcodes:
-    instance = _global(f"{_DCP}.{module}", name).code + pickle.EMPTY_TUPLE + pickle.NEWOBJ
-    return _Opcodes(instance + _emit(state) + pickle.BUILD)
+    return _Opcodes(_instance(module, name) + _emit(state) + pickle.BUILD)
+
+
+def _items(mapping: dict[Any, Any]) -> bytes:
+    return b"".join(_emit(key) + _emit(each) for key, each in mapping.items())
 
 
 def _emit(value: Any) -> bytes:
@@ -164,9 +215,9 @@ def _emit(value: Any) -> bytes:
     if isinstance(value, list):
         return pickle.MARK + b"".join(map(_emit, value)) + pickle.LIST
     if isinstance(value, dict):
-        return pickle.MARK + b"".join(_emit(key) + _emit(each) for key, each in value.items()) + pickle.DICT
+        return pickle.MARK + _items(value) + pickle.DICT
     return pickle.dumps(value, _PROTOCOL)[2:-1]  # strip the PROTO header and the STOP opcode
 
 
 def _pickled(value: _Opcodes) -> bytes:
-    return pickle.PROTO + bytes([_PROTOCOL]) + value.code + pickle.STOP
+    return _HEADER + value.code + pickle.STOP

@@ -7,22 +7,22 @@ finds all parts there publishes the checkpoint atomically (see ``layouts``), so 
 
 from __future__ import annotations
 
-import io
 import logging
 import math
 import re
+import sys
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from procguard.errors import CheckpointError, UsageError
-from procguard.snapshots import dcp_files, retention
+from procguard.snapshots import dcp_files, retention, summaries
 from procguard.snapshots.format import (
     FORMAT,
     INDEX_BYTES_MAX,
@@ -30,10 +30,9 @@ from procguard.snapshots.format import (
     Damaged,
     Job,
     Part,
-    format_of,
     missing_tensor,
 )
-from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout, RenameLayout
+from procguard.snapshots.layouts import MANIFEST, STAGED, CommitLayout, RenameLayout
 from procguard.snapshots.outlier_runs import latest_run
 from procguard.snapshots.shared_files import SharedFiles
 from procguard.snapshots.storage.bucket import BucketStorage
@@ -42,11 +41,17 @@ from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.system.decoding import resolved
 
-MANIFEST = "manifest.json"
 MANIFEST_BYTES_MAX = 16 << 20
+"""The manifest has about 20 bytes per rank."""
 DCP_FILE_BYTES_MAX = 16 << 30
 """Far above the 1 GB that the metadata of a 70B model has with 1,024 ranks."""
-"""The manifest has about 20 bytes per rank."""
+DCP_CHECKSUMS = "dcp-checksums.json"
+INLINE_ENTRIES_MAX, INLINE_VALUES_MAX = 250_000, 50_000
+"""DCP's metadata delays a commit by a few seconds for this many entries of all ranks, or plain values of one.
+
+A larger checkpoint is published without it.
+"""
+_SHOW_PROGRESS_S = 0.25
 _PIECE_BYTES = 1 << 20
 _ARCHIVE_BYTES = 2048
 """An upper bound on what a ``torch.save`` archive adds to a chunk."""
@@ -72,6 +77,21 @@ class _Manifest(_Versioned):
     non_finite: int = 0
     files: dict[str, int] = {}
     """The CRC-32 of the files that only ``dcp.load`` reads."""
+    defers_dcp: bool = False
+    """Whether the checkpoint was published without those files. See ``complete``."""
+
+
+class _NonFinite(msgspec.Struct):
+    """Decodes one field of a ``Part``, which is much faster than all of them."""
+
+    non_finite: tuple[str, ...] = ()
+
+
+class Parts(NamedTuple):
+    """The parts of a checkpoint or snapshot, which are read on demand."""
+
+    ranks: list[int]
+    read: Callable[[int], Part]
 
 
 class _ManifestEnvelope(msgspec.Struct):
@@ -168,20 +188,56 @@ class CheckpointDirectory:
             Damaged: the manifest or an index is missing, malformed or has changed.
             UsageError: a later release wrote the checkpoint in a format that this one does not know.
         """
-        place, parts = self.place_of(step), []
-        manifest = self._manifest(place)
-        for rank, crc32 in sorted(manifest.parts.items()):
-            with self.open(place, _index_file(rank)) as read, _as_damage():
-                if read(memoryview(bytearray(1)), INDEX_BYTES_MAX):
-                    raise Damaged(f"{_index_file(rank)} is larger than {INDEX_BYTES_MAX >> 30} GiB")
-                # An index holds the user's values and can be large, so verify it before loading it.
+        parts = self.parts(step)
+        return [*map(parts.read, parts.ranks)], self.published_at(step)
+
+    def parts(self, step: int) -> Parts:
+        """Read only the manifest. This method and ``Parts.read`` raise like ``read``."""
+        place = self.place_of(step)
+        checksums = self._manifest(place).parts
+        return Parts(sorted(checksums), lambda rank: _decoded(self._index(place, rank, checksums[rank])))
+
+    def _index(self, place: str, rank: int, crc32: int | None = None) -> bytes:
+        with self.open(place, _index_file(rank)) as read:
+            if read(memoryview(bytearray(1)), INDEX_BYTES_MAX):
+                raise Damaged(f"{_index_file(rank)} is larger than {INDEX_BYTES_MAX >> 30} GiB")
+            if crc32 is not None:  # an index holds the user's values and can be large, so verify it first
                 _verify(_index_file(rank), _pieces(read), crc32)
-                parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=resolved(Part)))
-        return parts, manifest.time
+            return b"".join(_pieces(read))
+
+    def lacks_dcp_files(self, step: int) -> bool:
+        """Return whether ``dcp.load`` can read a checkpoint only after ``complete``."""
+        place = self.place_of(step)
+        return self._manifest(place).defers_dcp and DCP_CHECKSUMS not in self.storage.names(place)
+
+    def complete(self, step: int, on_progress: Callable[[int, int], None]) -> None:
+        """Add the files that only ``dcp.load`` reads, if they were deferred. No other file changes.
+
+        ``on_progress`` takes the number of parts that are done, and their total.
+        """
+        if not self.lacks_dcp_files(step):
+            return
+        parts, done = self.parts(step), 0
+
+        def counted() -> Iterator[Part]:
+            nonlocal done
+            for rank in parts.ranks:
+                yield parts.read(rank)
+                done += 1
+
+        add_file = partial(self._layout.add_file, self.place_of(step))
+        checksums = dcp_files.write_metadata(counted(), add_file, lambda: on_progress(done, len(parts.ranks)))
+        with add_file(DCP_CHECKSUMS) as file:
+            file.write(msgspec.json.encode(checksums))
 
     def verify_dcp_files(self, place: str) -> None:
         """Raise ``Damaged`` if a file that only ``dcp.load`` reads has changed. A resume ignores them."""
-        checksums = self._manifest(place).files
+        manifest = self._manifest(place)
+        checksums = manifest.files
+        if manifest.defers_dcp:
+            with _as_damage():
+                content = self.storage.read(f"{place}/{DCP_CHECKSUMS}", MANIFEST_BYTES_MAX)
+                checksums = msgspec.json.decode(content, type=resolved(dict[str, int]))
         for name in checksums.keys() & {dcp_files.NON_TENSOR_FILE, dcp_files.METADATA}:
             with self.open(place, name) as read:
                 if read(memoryview(bytearray(1)), DCP_FILE_BYTES_MAX):
@@ -194,7 +250,8 @@ class CheckpointDirectory:
 
     def can_record_end(self, step: int) -> bool:
         """Return whether the checkpoint's release marks finished jobs. The same release added ``files``."""
-        return bool(self._manifest(self.place_of(step)).files)
+        manifest = self._manifest(self.place_of(step))
+        return bool(manifest.files) or manifest.defers_dcp
 
     def _manifest(self, place: str) -> _Manifest:
         with _as_damage():
@@ -217,7 +274,8 @@ class CheckpointDirectory:
 
     def mark_diverged(self, step: int, replica: str) -> None:
         """Rename a checkpoint if ``replica`` wrote it, so that a healthy replica can save that step."""
-        if self.read(step)[0][0].replica == replica:
+        parts = self.parts(step)
+        if parts.read(parts.ranks[0]).replica == replica:
             self._layout.set_aside(step, "diverged")
             _log.warning(
                 "Renamed %s to *.diverged-*, because replica %s wrote it", self.dir_of(step), replica
@@ -252,8 +310,8 @@ class CheckpointDirectory:
                     chunks.append(
                         replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
                     )
-        index = replace(part, chunks=tuple(chunks), job=None, non_finite=tuple(sorted(non_finite)))
-        if len(content := msgspec.json.encode(index)) > INDEX_BYTES_MAX:
+        index = replace(part, chunks=tuple(chunks), non_finite=tuple(sorted(non_finite)))
+        if len(content := summaries.encode_index(index)) > INDEX_BYTES_MAX:
             raise CheckpointError(
                 f"the state has over {INDEX_BYTES_MAX >> 30} GiB of plain values; keep large data in tensors"
             )
@@ -270,7 +328,13 @@ class CheckpointDirectory:
         files.stage(root / self.place_of(steps[0]) / _index_file(part.rank) if steps else None)
         return files.stored
 
-    def publish(self, part: Part, keep: int, ranks: Collection[int] | None = None) -> bool:
+    def publish(
+        self,
+        part: Part,
+        keep: int,
+        ranks: Collection[int] | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> bool:
         """Publish the checkpoint that ``part`` belongs to, if all its parts are staged.
 
         Returns whether a checkpoint of this step or a later one now exists.
@@ -278,42 +342,19 @@ class CheckpointDirectory:
         Args:
             keep: the number of checkpoints to retain.
             ranks: the ranks whose parts must be staged. Default: all ranks.
+            on_progress: called frequently. It may raise to abort.
         """
-        staged, ranks = self._layout.staged(part.step, part.snapshot), ranks or range(part.ranks)
+        ranks = ranks or range(part.ranks)
         if self.has_step_or_later(part.step) or not {*ranks} <= self.staged_ranks(part.step, part.snapshot):
             return self.has_step_or_later(part.step)
-        indexes = {}
-        for rank in sorted(ranks):
-            with self.storage.open(f"{staged}/{_index_file(rank)}") as read:
-                indexes[rank] = b"".join(_pieces(read))
-        parts = [msgspec.json.decode(content, type=resolved(Part)) for content in indexes.values()]
-        if key := missing_tensor(parts):
-            raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
-        new_file = partial(self._layout.new_file, part.step, part.snapshot)
-        metadata = dcp_files.write_values(values := io.BytesIO(), parts)
-        files = {dcp_files.NON_TENSOR_FILE: values.getvalue(), dcp_files.METADATA: metadata}
-        for name, content in files.items():
-            with new_file(name) as file:
-                file.write(content)
-        checksums = {rank: zlib.crc32(content) for rank, content in indexes.items()}
-        steps, non_finite = self.steps(), sorted({key for each in parts for key in each.non_finite})
-        if non_finite and len(non_finite) > (self.merits(steps[0]).non_finite if steps else 0):
-            _log.warning(
-                "The model has NaN or infinite values at step %d, such as in %r", part.step, non_finite[0]
-            )
-        manifest = msgspec.json.encode(
-            _Manifest(
-                format_of(parts),
-                part.step,
-                time.time(),
-                checksums,
-                part.job,
-                retention.is_milestone(part.step, part.keep_every, steps, self.merits),
-                len(non_finite),
-                {name: zlib.crc32(content) for name, content in files.items()},
-            )
-        )
-        with new_file(MANIFEST) as file:
+        try:
+            described = self._prepare_commit(part, sorted(ranks), on_progress)
+        except Damaged as error:  # usually, another writer has just published the files
+            raise OSError(f"cannot read the staged parts of step {part.step}: {error}") from None
+        steps = self.steps()
+        described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        manifest = msgspec.json.encode(described)
+        with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
             file.write(msgspec.json.encode(_ManifestEnvelope(zlib.crc32(manifest), msgspec.Raw(manifest))))
         if steps and steps[0] >= part.step:
             if self.has_step_or_later(part.step):
@@ -322,6 +363,73 @@ class CheckpointDirectory:
         self._layout.commit(part.step, part.snapshot)
         self._prune(part.step, keep)
         return True
+
+    def _prepare_commit(self, part: Part, ranks: list[int], on_progress: Callable[[], None]) -> _Manifest:
+        """Check the staged parts, add DCP's files unless they are large, and return the manifest."""
+        staged, shown_at = self._layout.staged(part.step, part.snapshot), time.monotonic()
+
+        def progress() -> None:
+            nonlocal shown_at
+            on_progress()
+            if time.monotonic() - shown_at > _SHOW_PROGRESS_S:
+                self._layout.show_progress(part.step, part.snapshot)
+                shown_at = time.monotonic()
+
+        def part_of(rank: int) -> Part:
+            progress()
+            return _decoded(self._index(staged, rank))
+
+        found, non_finite = {}, set[str]()
+        sizes = {each.name: each.size for each in self.storage.entries(staged, "procguard-")}
+        for rank in ranks:
+            progress()
+            with _as_damage():
+                found[rank] = self._summary(staged, rank, sizes.get(_index_file(rank), 0))
+                if found[rank].has_non_finite:
+                    content = self._index(staged, rank)
+                    non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
+        if not summaries.proves_complete(found, part_of) and (key := missing_tensor([*map(part_of, ranks)])):
+            raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
+        if non_finite and len(non_finite) > sum(self.merits(each).non_finite for each in self.steps()[:1]):
+            _log.warning(
+                "The model has NaN or infinite values at step %d, such as in %r", part.step, min(non_finite)
+            )
+        is_large = (
+            sum(each.tensors + each.values for each in found.values()) > INLINE_ENTRIES_MAX
+            or max(each.values for each in found.values()) > INLINE_VALUES_MAX
+        )
+        new_file = partial(self._layout.new_file, part.step, part.snapshot)
+        files = {} if is_large else dcp_files.write_metadata(map(part_of, ranks), new_file, progress)
+        return _Manifest(
+            max(each.format for each in found.values()),
+            part.step,
+            time.time(),
+            {rank: each.crc32 for rank, each in found.items()},
+            part.job,
+            non_finite=len(non_finite),
+            files=files,
+            defers_dcp=is_large,
+        )
+
+    def _summary(self, staged: str, rank: int, size: int) -> summaries.PartSummary:
+        with self.open(staged, _index_file(rank)) as read:
+            tail = b"".join(_pieces(read, max(0, size - summaries.TAIL_BYTES)))
+        if summary := summaries.summary_in(tail):
+            return summary
+        content = self._index(staged, rank)
+        return summaries.summarize(_decoded(content), zlib.crc32(content))
+
+    def publish_abandoned(self) -> None:
+        """Publish the newest checkpoint whose writers staged every part, but were killed before the commit.
+
+        No checkpoint is deleted, because the caller has yet to show that it can resume from this one.
+        """
+        for step, snapshot in sorted(self._layout.unpublished(), reverse=True):
+            with suppress(OSError, CheckpointError):
+                if 0 in self.staged_ranks(step, snapshot):
+                    part = _decoded(self._index(self._layout.staged(step, snapshot), 0))
+                    if self.publish(replace(part, step=step, snapshot=snapshot), keep=sys.maxsize):
+                        return
 
     def _make_way(self, step: int, steps: list[int]) -> None:
         """Handle checkpoints of this step or later ones that ``job`` did not write."""
@@ -337,17 +445,24 @@ class CheckpointDirectory:
                 self.dir_of(steps[0]),
             )
 
-    def write(self, part: Part, read: ReadChunk, keep: int, ranks: Collection[int] | None = None) -> bool:
+    def write(
+        self,
+        part: Part,
+        read: ReadChunk,
+        keep: int,
+        ranks: Collection[int] | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> bool:
         """Call ``stage`` and ``publish``, unless this step or a later one is already published."""
         try:
             if self.has_step_or_later(part.step):
                 return True
             try:
                 self.stage(part, read)
-                is_saved = self.publish(part, keep, ranks)
+                is_saved = self.publish(part, keep, ranks, on_progress)
             except ConnectionError:  # a streamed upload cannot repeat a request that was reset
                 self.stage(part, read)
-                is_saved = self.publish(part, keep, ranks)
+                is_saved = self.publish(part, keep, ranks, on_progress)
             if not is_saved:
                 return False
         except OSError:
@@ -367,16 +482,14 @@ class CheckpointDirectory:
             self._layout.begin(part.step, part.snapshot)
             self.remove_staged(part.step + 1)
 
-    def staging_mtimes(self, step: int | None = None) -> list[tuple[str, str]]:
-        """Return the names and versions of the staging files of one step, or of all steps.
+    def staging_versions(
+        self, is_relevant: Callable[[str], bool] = lambda name: True, limit: int | None = None
+    ) -> dict[str, str | None]:
+        """Return the version of each staging file, which may be None for all but ``limit`` of them.
 
-        A change shows that a writer is active.
+        A name starts with ``STEP-SNAPSHOT``. A change shows that a writer is active.
         """
-        return sorted(
-            (each.name, each.version)
-            for each in self.storage.entries(STAGING)
-            if STAGED.fullmatch(each.name) and (step is None or each.name.startswith(f"{step}-"))
-        )
+        return self._layout.versions(lambda name: bool(STAGED.fullmatch(name)) and is_relevant(name), limit)
 
     def staged_ranks(self, step: int, snapshot: str) -> set[int]:
         """Return the ranks whose parts of a snapshot are completely staged."""
@@ -429,8 +542,13 @@ def _as_damage() -> Iterator[None]:
         raise Damaged(str(error)) from None
 
 
-def _pieces(read: ReadInto) -> Iterator[bytes]:
-    buffer, offset = memoryview(bytearray(_PIECE_BYTES)), 0
+def _decoded(index: bytes) -> Part:
+    with _as_damage():
+        return msgspec.json.decode(index, type=resolved(Part))
+
+
+def _pieces(read: ReadInto, offset: int = 0) -> Iterator[bytes]:
+    buffer = memoryview(bytearray(_PIECE_BYTES))
     while count := read(buffer, offset):
         yield bytes(buffer[:count])
         offset += count

@@ -87,11 +87,13 @@ class Part(Struct, frozen=True):
     """The state dict, encoded as JSON lists of the form ``[tag, *fields]``. Tensor data is in ``chunks``."""
     chunks: tuple[Chunk, ...]
     job: Job | None = None
-    """In a snapshot, the job that took it. A checkpoint has it in its manifest."""
+    """The job that took the snapshot. In a checkpoint, that of the manifest counts."""
     keep_every: int = 0
     """The interval between milestones, or 0 for none."""
     non_finite: tuple[str, ...] = ()
     """In a checkpoint, the keys of the model's chunks that hold NaN or an infinity."""
+    sources: tuple[int, ...] = ()
+    """The other ranks that write replicated chunks which this rank needs. Readers try their parts first."""
 
 
 class TensorNode(NamedTuple):

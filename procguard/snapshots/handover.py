@@ -63,8 +63,8 @@ class Handover:
 def markers(directory: CheckpointDirectory) -> dict[str, Marker]:
     """Return the current markers, and delete those of nodes that were lost long ago."""
     found, storage = {}, directory.storage
-    for entry in storage.entries(STAGING):
-        if entry.name.startswith("handover-") and entry.name.endswith(".json"):
+    for entry in storage.entries(STAGING, "handover-"):
+        if entry.name.endswith(".json"):
             path = f"{STAGING}/{entry.name}"
             with suppress(OSError, msgspec.DecodeError, ValueError, RecursionError):
                 if time.time() - entry.modified > 10 * STALL_S:  # generous, because clocks differ
@@ -84,11 +84,7 @@ def await_handovers(
     while needed := {path: each for path, each in markers(directory).items() if is_needed(each)}:
         if is_done():
             break
-        files = [
-            entry
-            for entry in directory.staging_mtimes()
-            if any(each.session in entry[0] for each in needed.values())
-        ]
+        files = directory.staging_versions(lambda name: any(each.session in name for each in needed.values()))
         if (needed, files) != seen:
             seen, changed_at = (needed, files), time.monotonic()
         elif time.monotonic() - changed_at > STALL_S:

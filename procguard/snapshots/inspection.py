@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 from procguard.errors import ProcGuardError
 from procguard.snapshots import dcp_files
-from procguard.snapshots.directory import MANIFEST, CheckpointDirectory
+from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Chunk, Damaged, missing_tensor
+from procguard.snapshots.layouts import MANIFEST
 from procguard.snapshots.storage.interface import ReadInto
 from procguard.snapshots.storage.locations import Location, absolute, locate
 
@@ -35,6 +36,8 @@ class Summary(NamedTuple):
     error: str | None
     non_finite: bool = False
     """Whether a parameter or buffer of the model holds NaN or an infinity."""
+    lacks_dcp_metadata: bool = False
+    """Whether ``dcp.load`` needs ``procguard checkpoints complete`` first."""
 
 
 class _OneCheckpoint(CheckpointDirectory):
@@ -69,7 +72,16 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
         time, size = directory.published_at(step), sum(each.size for each in directory.storage.entries(place))
         finished = has_finished(directory, step) or (False if directory.can_record_end(step) else None)
         non_finite = bool(directory.merits(step).non_finite)
-        return Summary(step, str(directory.path / place), time, size, finished, None, non_finite)
+        return Summary(
+            step,
+            str(directory.path / place),
+            time,
+            size,
+            finished,
+            None,
+            non_finite,
+            directory.lacks_dcp_files(step),
+        )
     except (ProcGuardError, OSError) as error:
         return Summary(step, str(directory.dir_of(step)), None, None, False, str(error))
 
@@ -97,19 +109,21 @@ class StoredCheckpoint:
             raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
 
     def verify(self, on_progress: OnProgress) -> None:
-        """Check all checksums, and that the files that only ``dcp.load`` reads are present."""
+        """Check all checksums, and that the files that only ``dcp.load`` reads are present or deferred."""
         if key := missing_tensor(self.parts):
             raise Damaged(f"part of {key!r} is missing")
         sizes = {each.name: each.size for each in self._directory.storage.entries(self._place)}
         chunks = {(part.rank, each.file, each.start): each for part in self.parts for each in part.chunks}
-        needed = {dcp_files.METADATA: 1, dcp_files.NON_TENSOR_FILE: 1}
+        is_deferred = self._directory.lacks_dcp_files(self.step)
+        needed = {} if is_deferred else {dcp_files.METADATA: 1, dcp_files.NON_TENSOR_FILE: 1}
         for (rank, number, _), chunk in chunks.items():
             name = dcp_files.data_file(rank, number)
             needed[name] = max(needed.get(name, 0), sum(chunk.record))
         for name, size in needed.items():
             if sizes.get(name, 0) < size:
                 raise Damaged(f"{name} is {'truncated' if name in sizes else 'missing'}")
-        self._directory.verify_dcp_files(self._place)
+        if not is_deferred:
+            self._directory.verify_dcp_files(self._place)
         done, total = 0, sum(each.length for each in chunks.values())
         for position in sorted(chunks):
             for piece in self.read(position[0], chunks[position]):

@@ -12,6 +12,7 @@ slots directly. The messages are JSON:
     trainer:  {"stopped": true}   this trainer is exiting because a stop was requested
     keeper:   {"restart": true}   the next SIGTERM is for a restart, not a preemption
     trainer:  {"save": BOOL}      training cannot continue, or continues again
+    trainer:  {"finished": STEP}  from rank 0: the job has ended normally with this checkpoint
 
 A connection that begins with ``{"directory": PATH, "mirrors": true}`` belongs to ``MirrorService`` instead.
 """
@@ -33,6 +34,7 @@ from uuid import uuid4
 
 from procguard.env import DIRECTORY_REPORT, Variable
 from procguard.errors import CheckpointError, ProcGuardError, UsageError
+from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.channel import PROTOCOL, connect, receive, send, short_address
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.handover import STALL_S, Handover
@@ -77,6 +79,7 @@ class SnapshotKeeper:
         self._current: set[Location] = set()
         """The directories that the trainers have used since their last restart."""
         self._left: set[Location] = set()
+        self._finished: dict[Location, int] = {}
         self._saving: threading.Event | None = None
         """Cancels the write that ``save`` has started."""
         self._lost: set[int] = set()
@@ -201,6 +204,8 @@ class SnapshotKeeper:
                     self.stop_requested = True
                 elif "save" in message:
                     self.save() if message["save"] else self._cancel_save()
+                elif "finished" in message:
+                    self._finished[path] = message["finished"]
         self._connections.discard(connection)
 
     def _leave_directories(self, new: Location) -> None:
@@ -266,8 +271,22 @@ class SnapshotKeeper:
                     directory, handovers.get(directory.path) or Handover(directory), self._record_progress
                 )
             if is_last:
-                return
+                break
             is_last = self._closing.wait()
+        for path, step in tuple(self._finished.items()):
+            self._complete(CheckpointDirectory(path), step)
+
+    def _complete(self, directory: CheckpointDirectory, step: int) -> None:
+        try:
+            if step in directory.steps() and directory.lacks_dcp_files(step):
+                _log.warning("Adding the metadata for dcp.load to %s", directory.dir_of(step))
+                directory.complete(step, lambda *_: self._record_progress())
+        except (OSError, ProcGuardError) as error:
+            _log.warning(
+                "Could not add the metadata for dcp.load: %s. Run: procguard checkpoints complete %s",
+                error,
+                directory.path,
+            )
 
     def _save(self, canceled: threading.Event) -> None:
         def check() -> None:
@@ -376,6 +395,11 @@ class KeeperLink:
         with suppress(OSError):
             send(self._socket, {"save": is_wanted})
 
+    def announce_finish(self, step: int) -> None:
+        """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
+        with suppress(OSError):
+            send(self._socket, {"finished": step})
+
     def announce_stop(self) -> None:
         """Tell the launcher that this trainer is exiting on request and must not be restarted."""
         with suppress(OSError):
@@ -401,14 +425,11 @@ def _await_writers(
     except_for: str | None = None,
 ) -> None:
     """Wait until no staging file has changed for ``idle_s``, ignoring the session ``except_for``."""
-    seen, changed_at = None, time.monotonic()
-    deadline = changed_at + STALL_S  # replicas that still train may write indefinitely
-    while time.monotonic() < min(changed_at + idle_s, deadline) and not is_done():
-        files = [each for each in directory.staging_mtimes() if not (except_for and except_for in each[0])]
-        if files != seen:
-            seen, changed_at = files, time.monotonic()
+    activity = WriterActivity(directory, idle_s, lambda name: not (except_for and except_for in name))
+    deadline = time.monotonic() + STALL_S  # replicas that still train may write indefinitely
+    while time.monotonic() < deadline and not is_done() and not activity.has_stopped():
         on_poll()
-        time.sleep(min(idle_s / 4, 5 * POLL_S))
+        activity.pause()
 
 
 def announce_directory(directory: Location) -> None:

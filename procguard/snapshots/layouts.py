@@ -15,7 +15,8 @@ import socket
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 from uuid import uuid4
@@ -29,6 +30,7 @@ from procguard.snapshots.storage.local import LocalStorage
 from procguard.system.decoding import resolved
 from procguard.system.files import opened
 
+MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 STAGED = re.compile(r"(\d+)-(.*)")
 ABANDONED_AFTER_S = 3600.0
@@ -76,20 +78,38 @@ class RenameLayout:
                         (self._staging / name).unlink()
         (self._path / self.staged(step, snapshot)).mkdir(parents=True, exist_ok=True)
 
-    @contextmanager
-    def new_file(self, step: int, snapshot: str, name: str, size: int = 0) -> Iterator[BinaryIO]:
+    def show_progress(self, step: int, snapshot: str) -> None:
+        """Show other writers that this one is active, although it is not writing a file."""
+        with suppress(OSError):
+            os.utime(self._path / self.staged(step, snapshot))
+
+    def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
+        """Map names in ``STAGING`` to versions. Each costs a request, so those beyond ``limit`` are None."""
+        names = sorted(filter(is_relevant, self._storage.names(STAGING)))
+        versions: dict[str, str | None] = dict.fromkeys(names)
+        for name in names[:limit]:
+            try:
+                versions[name] = str((self._staging / name).stat().st_mtime_ns)
+            except FileNotFoundError:
+                del versions[name]
+        return versions
+
+    def unpublished(self) -> set[tuple[int, str]]:
+        """Return the step and snapshot of each checkpoint that was begun and never published."""
+        names = (each for each in self._storage.names(STAGING) if not each.endswith(".tmp"))
+        matches = filter(None, map(STAGED.fullmatch, names))
+        return {(int(each[1]), each[2]) for each in matches if not each[2].startswith("expired-")}
+
+    def new_file(
+        self, step: int, snapshot: str, name: str, size: int = 0
+    ) -> AbstractContextManager[BinaryIO]:
         """Create a file atomically, because a rank and its launcher may write the same file concurrently."""
         staged = self._path / self.staged(step, snapshot)
-        temporary = self._staging / f"{staged.name}.{uuid4().hex}.{self._host}.tmp"
-        try:
-            with SyncedFile(temporary) as file:
-                with suppress(OSError):  # without locks, ``begin`` deletes nothing
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                yield file
-                file.sync()
-                temporary.replace(staged / name)
-        finally:
-            temporary.unlink(missing_ok=True)
+        return _atomic_file(staged / name, self._staging / f"{staged.name}.{uuid4().hex}.{self._host}.tmp")
+
+    def add_file(self, place: str, name: str) -> AbstractContextManager[BinaryIO]:
+        """Atomically add a file to a published checkpoint."""
+        return _atomic_file(self._path / place / name, self._path / place / f".{uuid4().hex}.tmp")
 
     def commit(self, step: int, snapshot: str) -> None:
         """Publish the staged files. Raises ``OSError`` if the step is taken."""
@@ -108,12 +128,15 @@ class RenameLayout:
         self._remove(self._path / self.entry_of(step), step)
 
     def remove_staged(self, is_unwanted: IsUnwanted) -> None:
-        for entry in self._storage.entries(STAGING):
-            if match := STAGED.fullmatch(entry.name):
-                is_old = time.time() - entry.modified > ABANDONED_AFTER_S
-                if match[2].startswith("expired-") or is_unwanted(int(match[1]), match[2], is_old):
-                    with suppress(OSError):
-                        self._remove(self._staging / entry.name, int(match[1]))
+        for match in filter(None, map(STAGED.fullmatch, self._storage.names(STAGING))):
+            path, step, name = self._staging / match[0], int(match[1]), match[2]
+            with suppress(OSError):
+                # Each rank's write in progress has a file here, so ask for an age only if it matters.
+                is_old = (
+                    is_unwanted(step, name, True) and time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
+                )
+                if name.startswith("expired-") or is_unwanted(step, name, is_old):
+                    self._remove(path, step)
 
     def _remove(self, path: Path, step: int) -> None:
         # Rename before deleting, so that a half-deleted checkpoint is never read or published.
@@ -165,14 +188,29 @@ class CommitLayout:
         self._progress_at = time.monotonic()
         self._storage.put(f"{STAGING}/{step}-{snapshot}.{self._writer}", uuid4().bytes)
 
+    def show_progress(self, step: int, snapshot: str) -> None:
+        if time.monotonic() - self._progress_at > PROGRESS_S:
+            with suppress(OSError):
+                self.begin(step, snapshot)
+
+    def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
+        return {each.name: each.version for each in self._storage.entries(STAGING) if is_relevant(each.name)}
+
+    def unpublished(self) -> set[tuple[int, str]]:
+        matches = filter(None, map(STAGED.fullmatch, self._storage.names(STAGING)))
+        begun = {(int(each[1]), each[2].rpartition(".")[0]) for each in matches}
+        # A directory with a manifest may have been published, and then set aside or deleted.
+        return {each for each in begun if MANIFEST not in self._storage.names(self.staged(*each))}
+
     @contextmanager
     def new_file(self, step: int, snapshot: str, name: str, size: int = 0) -> Iterator[BinaryIO]:
-        def on_progress() -> None:
-            if time.monotonic() - self._progress_at > PROGRESS_S:
-                with suppress(OSError):
-                    self.begin(step, snapshot)
-
+        on_progress = partial(self.show_progress, step, snapshot)
         with self._storage.upload(f"{self.staged(step, snapshot)}/{name}", size, on_progress) as file:
+            yield cast(BinaryIO, file)
+
+    @contextmanager
+    def add_file(self, place: str, name: str) -> Iterator[BinaryIO]:
+        with self._storage.upload(f"{place}/{name}", 0, lambda: None) as file:
             yield cast(BinaryIO, file)
 
     def commit(self, step: int, snapshot: str) -> None:
@@ -238,6 +276,19 @@ class SyncedFile(io.BufferedWriter):
         self.flush()
         os.fsync(self.fileno())
         self._dirty = 0
+
+
+@contextmanager
+def _atomic_file(path: Path, temporary: Path) -> Iterator[BinaryIO]:
+    try:
+        with SyncedFile(temporary) as file:
+            with suppress(OSError):  # without locks, ``begin`` deletes nothing
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            yield file
+            file.sync()
+            temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def _sync(directory: Path) -> None:

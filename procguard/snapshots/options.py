@@ -9,7 +9,7 @@ from typing import Any
 
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
-from procguard.snapshots.directory import MANIFEST
+from procguard.snapshots.layouts import MANIFEST
 from procguard.snapshots.slots import SLOTS_MAX
 from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 
@@ -69,7 +69,7 @@ class CheckpointOptions:
         if isinstance(location, BucketUrl):
             return cls(location, **given)
         path = location.resolve()
-        if os.path.exists(path / MANIFEST) and os.path.exists(path / ".metadata"):
+        if os.path.exists(path / MANIFEST) and any(path.glob("*.distcp")):
             raise UsageError(f"checkpoint_dir {name!r} is a single checkpoint; pass {str(path.parent)!r}")
         return cls(path, **given)
 

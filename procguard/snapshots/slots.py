@@ -163,7 +163,10 @@ class Snapshot(NamedTuple):
         """Write this node's parts of the checkpoint. Returns whether all nodes' parts are now on disk."""
         done = [
             directory.write(
-                each.metadata.part, partial(_read_with_progress, each, on_progress), each.metadata.keep
+                each.metadata.part,
+                partial(_read_with_progress, each, on_progress),
+                each.metadata.keep,
+                on_progress=on_progress,
             )
             for each in self.by_rank.values()
         ]
@@ -180,7 +183,11 @@ class Snapshot(NamedTuple):
             chunks = tuple(replace(chunk, is_spare=False) for chunk in each.metadata.part.chunks)
             part = replace(each.metadata.part, snapshot=name, chunks=chunks)
             done = directory.write(
-                part, partial(_read_with_progress, each, on_progress), each.metadata.keep, self.by_rank
+                part,
+                partial(_read_with_progress, each, on_progress),
+                each.metadata.keep,
+                self.by_rank,
+                on_progress,
             )
         return done
 

@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 
 from procguard.errors import CheckpointError, ProcGuardError
+from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.handover import markers
@@ -95,27 +96,30 @@ class Write:
                 yield piece
                 self._progress()
 
-        self.is_published = self._directory.write(part, pieces, self._keep)
+        self.is_published = self._directory.write(part, pieces, self._keep, on_progress=self._record_progress)
 
     def await_others(self, idle_timeout_s: float, check: Callable[[], None] = lambda: None) -> None:
         """Wait until the checkpoint is published, or all its writers have been idle for ``idle_timeout_s``.
 
         ``check`` is called on each poll, and may raise to end the wait.
         """
-        seen, changed_at = None, time.monotonic()
+        activity = WriterActivity(
+            self._directory, idle_timeout_s, lambda name: name.startswith(f"{self.step}-")
+        )
         while not self._directory.has_step_or_later(self.step):
-            if (activity := self._directory.staging_mtimes(self.step)) != seen:
-                seen, changed_at = activity, time.monotonic()
-            elif time.monotonic() - changed_at > idle_timeout_s:
+            if activity.has_stopped():
                 return
             check()
             self._progress()
-            time.sleep(POLL_S + (time.monotonic() - changed_at) / 10)
+            activity.pause()
         self.is_published = True
 
     def _progress(self) -> None:
         if self._canceled.is_set():
             raise CheckpointError("the write was canceled")
+        self._record_progress()
+
+    def _record_progress(self) -> None:
         self._progress_at = time.monotonic()
 
     def _run(self, work: Callable[[Write], None]) -> None:

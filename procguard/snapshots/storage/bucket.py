@@ -69,7 +69,7 @@ class BucketStorage:
         paths = [*listing["common_prefixes"], *(each["path"] for each in listing["objects"])]
         return [path.rstrip("/").rpartition("/")[2] for path in paths]
 
-    def entries(self, directory: str) -> list[Entry]:
+    def entries(self, directory: str, prefix: str = "") -> list[Entry]:
         return [
             Entry(
                 each["path"].rpartition("/")[2],
@@ -78,6 +78,7 @@ class BucketStorage:
                 f"{each['last_modified']} {each['e_tag']}",
             )
             for each in self._list(directory)["objects"]
+            if each["path"].rpartition("/")[2].startswith(prefix)
         ]
 
     def read(self, name: str, limit: int) -> bytes:

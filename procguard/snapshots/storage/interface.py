@@ -32,8 +32,8 @@ class Storage(Protocol):
     def names(self, directory: str = "") -> list[str]:
         """Return the names of the files and subdirectories."""
 
-    def entries(self, directory: str) -> list[Entry]:
-        """Describe the files. A file system also describes the subdirectories."""
+    def entries(self, directory: str, prefix: str = "") -> list[Entry]:
+        """Describe the files whose names start with ``prefix``, and such subdirectories on a file system."""
 
     def read(self, name: str, limit: int) -> bytes:
         """Return a small file, truncated to ``limit`` bytes."""

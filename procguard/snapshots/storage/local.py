@@ -32,9 +32,9 @@ class LocalStorage:
         except FileNotFoundError:
             return []
 
-    def entries(self, directory: str) -> list[Entry]:
+    def entries(self, directory: str, prefix: str = "") -> list[Entry]:
         found = []
-        for name in self.names(directory):
+        for name in (each for each in self.names(directory) if each.startswith(prefix)):
             with suppress(FileNotFoundError):
                 status = (self.path / directory / name).stat()
                 found.append(Entry(name, status.st_size, status.st_mtime, str(status.st_mtime_ns)))

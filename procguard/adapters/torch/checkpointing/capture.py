@@ -259,15 +259,23 @@ def _aliases(tensors: Sequence[torch.Tensor]) -> dict[int, int]:
     return aliases
 
 
-def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
-    """Return the chunks that this rank stores, and their end offset. ``nodes`` names each rank's node.
+class Layout(NamedTuple):
+    chunks: tuple[Chunk, ...]
+    end: int
+    """The offset at which the chunks end."""
+    sources: tuple[int, ...]
+    """See ``Part.sources``."""
+
+
+def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> Layout:
+    """Return the chunks that this rank stores. ``nodes`` names each rank's node.
 
     Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to
     disk. The assignment is deterministic, so the ranks agree on it without communicating.
     """
     chunks: dict[str, Chunk] = {}
-    held, written = Counter[Any](), Counter[Any]()
-    end = DATA_START
+    loads: dict[tuple[int, ...], tuple[Counter[int], Counter[str]]] = {}
+    end, sources = DATA_START, set()
     for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
         box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
         if shard.same_as is not None:
@@ -277,14 +285,18 @@ def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tup
                 )
             continue
         length, holders = math.prod(shard.sizes) * shard.dtype.itemsize, shard.holders
-        _, owner = min((held[holders, each], each) for each in holders if nodes[each] == nodes[rank])
-        _, writer = min((written[holders, nodes[each]], nodes[each]) for each in holders)
-        held[holders, owner] += length
-        written[holders, writer] += length
-        if owner == rank:
+        held, written = loads.setdefault(holders, (Counter(), Counter()))
+        owners: dict[str, int] = {}
+        for _, each in sorted((held[each], each) for each in holders):
+            owners.setdefault(nodes[each], each)
+        _, writer = min((written[node], node) for node in owners)
+        held.update(dict.fromkeys(owners.values(), length))
+        written[writer] += length
+        sources.add(owners[writer])
+        if owners[nodes[rank]] == rank:
             chunks[shard.key] = Chunk(*box, end, length, writer != nodes[rank], is_frozen=shard.is_frozen)
             end += -(-length // ALIGNMENT) * ALIGNMENT
-    return tuple(chunks.values()), end
+    return Layout(tuple(chunks.values()), end, tuple(sorted(sources - {rank})))
 
 
 def offsets_of(tensor: Any) -> tuple[int, ...]:

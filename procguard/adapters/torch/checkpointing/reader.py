@@ -6,9 +6,11 @@ Tensors are stored as *chunks* (shards). The rank that saved a chunk is its *hol
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cache, partial
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -19,7 +21,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.client.healing.shards import is_dtensor, local
 from procguard.errors import UsageError
 from procguard.snapshots.dcp_files import data_file
-from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.directory import CheckpointDirectory, Parts
 from procguard.snapshots.format import (
     MAPPINGS,
     SEQUENCES,
@@ -28,7 +30,6 @@ from procguard.snapshots.format import (
     KeyPath,
     Part,
     TensorNode,
-    chunks_by_tensor,
     decode,
     leaves,
     skeleton,
@@ -44,7 +45,10 @@ PIECE_BYTES = 1 << 20
 class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
+    Other ranks' parts are read only while a tensor lacks elements, the likeliest first.
+
     Args:
+        size: the number of ranks that resume.
         file_of: maps a rank and ``Chunk.file`` to the open file.
 
     Attributes:
@@ -53,11 +57,23 @@ class Reader:
     """
 
     def __init__(
-        self, parts: list[Part], rank: int, file_of: Callable[[int, int], ReadInto], *, verify_checksums: bool
+        self,
+        parts: Parts,
+        rank: int,
+        size: int,
+        file_of: Callable[[int, int], ReadInto],
+        *,
+        verify_checksums: bool,
     ):
-        self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
-        self.parts, self.skeleton = parts, skeleton(self.part)
-        self._chunks = chunks_by_tensor(parts)
+        own = rank if rank in parts.ranks else parts.ranks[rank % len(parts.ranks)]
+        self.parts, self.part = parts, parts.read(own)
+        self.skeleton = skeleton(self.part)
+        self._chunks: dict[tuple[str, int], dict[tuple[int, ...], tuple[int, Chunk]]] = {}
+        self._add(self.part)
+        # After resharding, a rank's shards were saved at about the same relative position in the world.
+        sources, center = set(self.part.sources), (rank + 0.5) * self.part.ranks / size - 0.5
+        others = (each for each in parts.ranks if each != own)
+        self._unread = deque(sorted(others, key=lambda each: (each not in sources, abs(each - center))))
         self._file_of, self._verify_checksums = file_of, verify_checksums
 
     @classmethod
@@ -65,10 +81,15 @@ class Reader:
         files = {
             holder: partial(pread_into, each.slot.descriptor) for holder, each in snapshot.by_rank.items()
         }
-        return cls(snapshot.parts, rank, lambda holder, _: files[holder], verify_checksums=False)
+        parts = Parts(sorted(files), lambda holder: snapshot.by_rank[holder].metadata.part)
+        return cls(
+            parts, rank, snapshot.metadata.part.ranks, lambda holder, _: files[holder], verify_checksums=False
+        )
 
     @classmethod
-    def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
+    def of_checkpoint(
+        cls, directory: CheckpointDirectory, step: int, rank: int, size: int, files: ExitStack
+    ) -> Reader:
         """Open a checkpoint. Its files are registered with ``files``, which the caller must close.
 
         On a file system, an open file stays readable if another replica deletes the checkpoint.
@@ -79,7 +100,7 @@ class Reader:
         def file_of(holder: int, number: int) -> ReadInto:
             return files.enter_context(directory.open(place, data_file(holder, number)))
 
-        return cls(directory.read(step)[0], rank, file_of, verify_checksums=True)
+        return cls(directory.parts(step), rank, size, file_of, verify_checksums=True)
 
     def read(self, path: KeyPath, template: Any, model: ModelState) -> Any:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
@@ -96,8 +117,37 @@ class Reader:
         """Verify the checksums of the tensors in ``value``, which is a subtree of ``skeleton``."""
         for _, node in leaves(value) if self._verify_checksums else ():
             if isinstance(node, TensorNode):
-                for holder, chunk in self._chunks.get((node.key, node.group), ()):
+                for holder, chunk, _ in self._covering(node, (0,) * len(node.shape), node.shape):
                     self._read_chunk(holder, chunk)
+
+    def _add(self, part: Part) -> None:
+        for chunk in part.chunks:
+            self._chunks.setdefault((chunk.key, chunk.group), {}).setdefault(
+                chunk.offsets, (part.rank, chunk)
+            )
+
+    def _covering(
+        self, node: TensorNode, offsets: Sequence[int], sizes: Sequence[int]
+    ) -> Iterator[tuple[int, Chunk, list[tuple[int, int]]]]:
+        """Yield the chunks that cover a box, each with its holder and the overlap in each dimension."""
+        known, examined, missing = self._chunks.setdefault((node.key, node.group), {}), 0, prod(sizes)
+        while True:
+            for holder, chunk in [*known.values()][examined:]:
+                spans = [
+                    (max(ours, theirs), min(ours + our_size, theirs + their_size))
+                    for ours, our_size, theirs, their_size in zip(
+                        offsets, sizes, chunk.offsets, chunk.sizes, strict=True
+                    )
+                ]
+                if all(first < end for first, end in spans):
+                    missing -= prod(end - first for first, end in spans)
+                    yield holder, chunk, spans
+            if not missing:
+                return
+            if not self._unread:
+                raise Damaged(f"{missing} elements of {node.key!r} are missing")
+            examined = len(known)
+            self._add(self.parts.read(self._unread.popleft()))
 
     def _value(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> Any:
         if not isinstance(node, list):
@@ -123,25 +173,13 @@ class Reader:
 
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
         data, offsets = local(target).detach(), offsets_of(target)
-        missing = data.numel()
-        for holder, chunk in self._chunks.get((node.key, node.group), ()):
-            spans = [
-                (max(ours, theirs), min(ours + our_size, theirs + their_size))
-                for ours, our_size, theirs, their_size in zip(
-                    offsets, data.shape, chunk.offsets, chunk.sizes, strict=True
-                )
-            ]
-            if any(first >= end for first, end in spans):
-                continue
+        for holder, chunk, spans in self._covering(node, offsets, data.shape):
             box = _narrow_to(data, spans, offsets)
             is_dense = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
             if is_dense and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))
             else:
                 box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
-            missing -= box.numel()
-        if missing:
-            raise Damaged(f"{missing} elements of {node.key!r} are missing")
         return target
 
     def _read_chunk(self, holder: int, chunk: Chunk) -> torch.Tensor:

@@ -130,7 +130,7 @@ class Resumption:
         rank = self._ranks.rank
         try:
             if snapshot is None:
-                reader = Reader.of_checkpoint(self._directory, step, rank, files)
+                reader = Reader.of_checkpoint(self._directory, step, rank, self._ranks.size, files)
             else:
                 reader = Reader.of_snapshot(snapshot, rank)
             return reader, read(reader)
@@ -181,8 +181,8 @@ class Resumption:
     def _staged_step(self) -> int:
         """Return the highest step whose checkpoint a writer has begun but not published."""
         with suppress(OSError):
-            names = self._directory.staging_mtimes() if self._ranks.rank == 0 else []
-            return max((int(name.partition("-")[0]) for name, _ in names), default=0)
+            names = self._directory.staging_versions(limit=0) if self._ranks.rank == 0 else {}
+            return max((int(name.partition("-")[0]) for name in names), default=0)
         return 0
 
     def _checkpoint_steps(self) -> list[int]:
@@ -205,17 +205,21 @@ def report_rollback(reached_step: int, step: int) -> None:
 
 def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared: bool) -> None:
     """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
-    parts, saved_ranks = reader.parts, reader.part.ranks
-    if ranks.rank or (saved_ranks == ranks.size and len(parts) == saved_ranks):
+    (holders, part_of), saved_ranks = reader.parts, reader.part.ranks
+    if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
         return
-    nodes = (node for _, node in leaves(skeleton(parts[-1])["optimizer"]) if isinstance(node, TensorNode))
+    nodes = (
+        node
+        for _, node in leaves(skeleton(part_of(holders[-1]))["optimizer"])
+        if isinstance(node, TensorNode)
+    )
     if is_shared and not any(node.group and node.shape for node in nodes):  # the ranks had not diverged
         return
-    if len(parts) < saved_ranks or len(set(map(_own_optimizer_state, parts))) > 1:
+    if len(holders) < saved_ranks or len({_own_optimizer_state(part_of(each)) for each in holders}) > 1:
         _log.warning(
             "The optimizer state may differ between ranks. The checkpoint has that of %d of %d ranks, and %d "
             "ranks resume from it, so some continue with the state of another rank",
-            len(parts),
+            len(holders),
             saved_ranks,
             ranks.size,
         )

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
-from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
+from procguard.adapters.torch.checkpointing.capture import Capturer, Layout, ShardSpec, Source, lay_out
 from procguard.adapters.torch.checkpointing.disk_writes import STALL_S, Content, DiskWrites
 from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.generators import generator_state
@@ -131,7 +131,7 @@ class Snapshotter:
         self._capturer = Capturer(model, ranks.rank)
         self._compares = may_diverge and any(ranks.gather(len(model.replicated_ranks) > 1))
         self._frozen = self._resources.enter_context(closing(FrozenParameters()))
-        self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
+        self._layout: tuple[list[ShardSpec], Layout] | None = None
         self._volatile: set[str] = set()
         """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
         self._versions: list[tuple[str, torch.Tensor, int]] = []
@@ -177,6 +177,9 @@ class Snapshotter:
         self._job = replace(self._job, since=ranks.gather(time.time())[0])
         ranks.run_on_all_ranks(partial(use_directory, self.directory.path, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
+        if ranks.rank == 0:
+            with suppress(OSError):
+                self.directory.publish_abandoned()
         with ExitStack() as stack:
             mirrors = self._memory.held_mirrors(stack) if ranks.rank == self._memory.neighbors[0] else None
             resumption = Resumption(
@@ -232,7 +235,10 @@ class Snapshotter:
         saved, is_same_rank = resumed.reader.skeleton.get(SETTINGS_KEY), resumed.state["rng"] is not None
         self._settings.load(saved, is_same_rank=is_same_rank, logs=not self._ranks.rank)
         if resumed.slot is None:
-            report_borrowed_optimizer_state(resumed.reader, self._ranks, self._model.shares_optimizer_state)
+            with suppress(Damaged, OSError):  # in a part that no rank needs
+                report_borrowed_optimizer_state(
+                    resumed.reader, self._ranks, self._model.shares_optimizer_state
+                )
         try:
             load(resumed)
         except UsageError as error:
@@ -263,7 +269,7 @@ class Snapshotter:
             self.directory.mark_damaged(step)
         for step in self.directory.steps()[:1]:
             with suppress(Damaged):
-                self._disk.newest = step, self.directory.read(step)[1]
+                self._disk.newest = step, self.directory.published_at(step)
 
     def _plan_buffers(self, resumed: Resumed | None, mirrored: Buffer | None) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
@@ -426,12 +432,12 @@ class Snapshotter:
         state[SETTINGS_KEY] = self._settings.encode()
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
-            self._layout = capture.shards, *lay_out(capture.shards, rank, self._memory.nodes)
+            self._layout = capture.shards, lay_out(capture.shards, rank, self._memory.nodes)
             self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._memory.nodes)
-        _, chunks, end = self._layout
+        chunks, end, sources = self._layout[1]
         name, size = f"{self._memory.session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
-        part = replace(part, job=self._job, keep_every=self._options.keep_every or 0)
+        part = replace(part, job=self._job, keep_every=self._options.keep_every or 0, sources=sources)
         return part, capture.sources, end
 
     def _begin_snapshot(
@@ -610,6 +616,8 @@ class Snapshotter:
             is_complete=is_complete,
         ):
             self._release_all()
+            if is_complete and is_writer and self._link is not None and self._ranks.rank == 0:
+                self._link.announce_finish(step)
 
     def _release_all(self) -> None:
         self._newest = None

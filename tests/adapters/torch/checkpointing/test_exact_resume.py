@@ -351,15 +351,20 @@ def test_a_restart_that_finds_nothing_to_resume_from_logs_it(tmp_path, caplog, m
     assert "Restarting from step 0" in caplog.text
 
 
-def test_going_back_is_reported_if_a_later_checkpoint_was_left_incomplete(tmp_path, caplog, monkeypatch):
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_a_checkpoint_that_was_never_published_is_resumed_if_complete_and_otherwise_reported(
+    tmp_path, caplog, monkeypatch, is_complete
+):
     train(tmp_path, 2)
     with monkeypatch.context() as patch:
         patch.setattr(CheckpointDirectory, "publish", lambda *_: False)
         patch.setattr(disk_writes, "FINAL_STALL_S", 0.0)
         with suppress(Crash, snapshotter.CheckpointError):
             train(tmp_path, 9, checkpoint_every=4, snapshot_buffers=0, after_step=crash_at(6))
-    assert train(tmp_path, 3)[1] == 2
-    assert "Going back from step 4 to step 2" in caplog.text
+    if not is_complete:
+        next(tmp_path.glob(".procguard-staging/4-*/procguard-0.json")).unlink()
+    assert train(tmp_path, 5)[1] == (4 if is_complete else 2)
+    assert ("Going back from step 4 to step 2" in caplog.text) != is_complete
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client import step as step_package
 from procguard.client.membership.lone_membership import LoneMembership
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
-from procguard.snapshots import directory, keeper, layouts
+from procguard.snapshots import keeper, layouts
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import assert_equals_reference
@@ -145,7 +145,7 @@ def test_keep_checkpoints_deletes_older_checkpoints_but_not_unrelated_directorie
         train(tmp_path, steps, keep_checkpoints=2)
     visible = sorted(each.name for each in tmp_path.glob("step-*"))
     assert visible == ["step-000000001", "step-000000003.dcp", "step-000000004.dcp"]
-    assert list((tmp_path / directory.STAGING).iterdir()) == []
+    assert list((tmp_path / layouts.STAGING).iterdir()) == []
 
 
 def flip(path, offset):

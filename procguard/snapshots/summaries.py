@@ -1,0 +1,101 @@
+"""The summary at the end of each rank's index, with which a checkpoint is committed without merging them.
+
+To show that the chunks cover their tensors, each box of a tensor gets a pseudorandom *weight* that is
+additive: the weights of some boxes add up to that of the tensor if they tile it, and otherwise almost never.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.snapshots.format import Part, TensorNode, format_of, leaves, skeleton
+from procguard.system.decoding import resolved
+
+TAIL_BYTES = 512
+"""The summary is within this many bytes of the end of an index."""
+_FIELD = b',"summary":'
+_PRIME = 2**61 - 1
+
+
+class PartSummary(msgspec.Struct, frozen=True):
+    crc32: int
+    """Of the index. As stored in the index, it covers only the bytes before the summary."""
+    format: int
+    tensors: int
+    values: int
+    """The number of entries of the state that are not tensors."""
+    has_non_finite: bool
+    balance: int
+    """The weight of the part's chunks, minus that of the tensors whose ``group`` is its rank."""
+    foreign: int
+    """A hash of the part's other tensors."""
+
+
+def encode_index(part: Part) -> bytes:
+    head = msgspec.json.encode(part).removesuffix(b"}")
+    return b"".join((head, _FIELD, msgspec.json.encode(summarize(part, zlib.crc32(head))), b"}"))
+
+
+def summary_in(tail: bytes) -> PartSummary | None:
+    """Decode the end of an index. Returns None for that of an earlier release, which has no summary."""
+    _, field, rest = tail.rpartition(_FIELD)
+    if not field:
+        return None
+    summary = msgspec.json.decode(rest[:-1], type=resolved(PartSummary))
+    return replace(summary, crc32=zlib.crc32(field + rest, summary.crc32))
+
+
+def summarize(part: Part, crc32: int) -> PartSummary:
+    entries = [value for _, value in leaves(skeleton(part))]
+    nodes = [each for each in entries if isinstance(each, TensorNode)]
+    stored = sum(_weight(each.key, each.group, each.offsets, each.sizes) for each in part.chunks)
+    return PartSummary(
+        crc32,
+        format_of([part]),
+        tensors=len(nodes),
+        values=len(entries) - len(nodes),
+        has_non_finite=bool(part.non_finite),
+        balance=(stored - sum(_whole_weight(each) for each in nodes if each.group == part.rank)) % _PRIME,
+        foreign=sum(_whole_weight(each) for each in nodes if each.group != part.rank) % _PRIME,
+    )
+
+
+def proves_complete(summaries: Mapping[int, PartSummary], part_of: Callable[[int], Part]) -> bool:
+    """Return True if every element of every tensor is stored once. Otherwise, ``missing_tensor`` decides."""
+
+    @lru_cache(maxsize=16)
+    def tensors_of(rank: int) -> set[tuple[int, str, tuple[int, ...]]]:
+        nodes = (each for _, each in leaves(skeleton(part_of(rank))) if isinstance(each, TensorNode))
+        return {(each.group, each.key, tuple(each.shape)) for each in nodes}
+
+    if sum(each.balance for each in summaries.values()) % _PRIME:
+        return False
+    # The balance omits a tensor that the lowest rank of its group lacks. Most ranks share their ``foreign``.
+    examples = {each.foreign: rank for rank, each in summaries.items() if each.foreign}
+    return all(
+        group in summaries and (group, key, shape) in tensors_of(group)
+        for rank in examples.values()
+        for group, key, shape in sorted(tensors_of(rank))
+    )
+
+
+def _whole_weight(node: TensorNode) -> int:
+    return _weight(node.key, node.group, [0] * len(node.shape), node.shape)
+
+
+def _weight(key: str, group: int, offsets: Sequence[int], sizes: Sequence[int]) -> int:
+    weight = _hash(key, group)
+    for dimension, (offset, size) in enumerate(zip(offsets, sizes, strict=True)):
+        weight *= _hash(dimension, offset + size) - _hash(dimension, offset)
+    return weight
+
+
+@lru_cache(maxsize=1024)
+def _hash(name: str | int, number: int) -> int:
+    return int.from_bytes(hashlib.sha256(f"{name!a} {number}".encode()).digest()[:8], "little")
