@@ -115,6 +115,10 @@ class Schedule:
     def request_checkpoint(self) -> None:
         self._due_at = -inf
 
+    def protect_newest(self) -> None:
+        """Keep the newest buffer until no rank is writing, because of a checkpoint that no plan began."""
+        self._buffer_being_saved = self.buffers[-1]
+
     def write_failed(self, now: float) -> None:
         """Retry the checkpoint after ``RETRY_S``, unless it is due earlier."""
         self._due_at = min(self._due_at, now + RETRY_S)

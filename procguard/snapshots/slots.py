@@ -50,6 +50,8 @@ class Index(msgspec.Struct, frozen=True):
     job: Job
     keep: int
     """The number of checkpoints to keep on disk."""
+    original_chunks: tuple[Chunk, ...] = ()
+    """In a mirror that omits spare chunks, all chunks of the slot that it was copied from."""
 
 
 class Slot:

@@ -189,6 +189,7 @@ def _compact(index: Index) -> tuple[Index, list[Chunk]]:
             spans.append([start, start])
         spans[-1][1], moved[start] = max(spans[-1][1], start + length), start - shift
     chunks = tuple(replace(each, start=moved[each.start]) for each in needed)
-    return replace(index, part=replace(index.part, chunks=chunks)), [
+    original = index.part.chunks if len(needed) < len(index.part.chunks) else ()
+    return replace(index, part=replace(index.part, chunks=chunks), original_chunks=original), [
         Chunk("", 0, "uint8", (), (), start, end - start) for start, end in spans
     ]

@@ -1,7 +1,8 @@
-"""Turns the snapshots that are left in memory into a checkpoint, which all ranks can read.
+"""Makes the snapshots that are left in memory available to all ranks.
 
 This is needed when some rank does not find its snapshot on its own node, because nodes were lost or ranks
 were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
+If new nodes have taken the places of mirrored ones, they get the mirrors. Otherwise, a checkpoint is written.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
+from procguard.adapters.torch.checkpointing.restoration import restore
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots import handover
 from procguard.snapshots.directory import CheckpointDirectory
@@ -34,7 +37,11 @@ class _Holding(NamedTuple):
 
 
 class Consolidation:
-    """Collective. On each node, only the first rank passes its snapshots and mirrors."""
+    """Collective. On each node, only the first rank passes its snapshots and mirrors.
+
+    Attributes:
+        restored: after ``run``, the name of the snapshot that all ranks now have in memory, if any.
+    """
 
     def __init__(
         self,
@@ -46,10 +53,12 @@ class Consolidation:
         self._directory, self._ranks = directory, ranks
         self._own = {each.name: each for each in snapshots}
         self._mirrors = {each.name: each for each in mirrors}
+        self.restored: str | None = None
 
-    def run(self, *, awaits_any_node: bool) -> int:
-        """Publish the newest snapshot that can be completed. Return the newest step found, complete or not.
+    def run(self, memory: SnapshotMemory | None, *, awaits_any_node: bool) -> int:
+        """Restore or publish the newest snapshot that can be completed. Return the newest step found at all.
 
+        Without ``memory``, nothing is restored.
         With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own.
         """
         gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
@@ -61,6 +70,9 @@ class Consolidation:
         for holdings in sorted(
             by_name.values(), key=lambda each: (any(node.is_suspect for node in each), -each[0].step)
         ):
+            if memory is not None and self._restore(holdings, memory):
+                self.restored = holdings[0].name
+                break
             if self._publish(holdings):
                 break
         return max((each.step for holdings in by_name.values() for each in holdings), default=0)
@@ -77,6 +89,20 @@ class Consolidation:
             snapshot.is_whole,
             self._ranks.rank,
         )
+
+    def _restore(self, holdings: list[_Holding], memory: SnapshotMemory) -> bool:
+        (name, step, size), nodes = holdings[0][:3], memory.nodes
+        survivors = {rank: each.writer for each in holdings for rank in each.own}
+        servers = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
+        if not size == len(servers) == len(nodes) or any(each.is_suspect for each in holdings):
+            return False
+        writer_on = {nodes[each.writer]: each.writer for each in holdings}
+        has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
+        if has_moved or self._on_rank_0(partial(self._directory.has_step_or_later, step + 1)):
+            return False
+        found = filter(None, (self._mirrors.get(name), self._own.get(name)))
+        held = {rank: slot for each in found for rank, slot in each.by_rank.items()}
+        return restore(self._ranks, memory, servers.keys() - survivors.keys(), servers, held)
 
     def _publish(self, holdings: list[_Holding]) -> bool:
         directory, (name, step, size) = self._directory, holdings[0][:3]

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch.checkpointing.consolidation import Consolidation
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
@@ -41,13 +42,14 @@ class Resumed(NamedTuple):
     """This rank's snapshot buffer, if the state came from memory."""
     damaged: list[int]
     """The steps of newer checkpoints that could not be read."""
+    is_restored: bool
+    """Whether the state came from memory, in which a new node has just received it from a mirror."""
 
 
 class Resumption:
     """Selects and reads the state to resume from. Collective: an error on one rank is raised on all.
 
     Args:
-        slots: the snapshot buffers of all ranks on this node.
         mirrors: another node's snapshots that this node holds. None except on the node's first rank.
         is_only_replica: whether no other replica can heal this one.
 
@@ -59,13 +61,15 @@ class Resumption:
         self,
         directory: CheckpointDirectory,
         ranks: RankGroup,
-        slots: list[Slot],
+        memory: SnapshotMemory,
         mirrors: list[Snapshot] | None,
         *,
         is_only_replica: bool,
     ) -> None:
         self._mirrors, self._is_only_replica = mirrors, is_only_replica
+        self._memory, slots = memory, memory.slots
         self._has_consolidated = False
+        self._restored: str | None = None
         sealed = filter(None, (slot.read_sealed() for slot in slots))
         steps = [each.metadata.part.step for each in sealed] + [each.step for each in mirrors or ()]
         self.reached_step = max(steps, default=0)
@@ -105,12 +109,12 @@ class Resumption:
                 self._warn(f"Resuming from {where}")
                 self._report_finished(chosen.step)
                 slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
-                return Resumed(*outcome, slot, damaged)
+                return Resumed(*outcome, slot, damaged, chosen.snapshot == self._restored)
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
             if snapshot is None:
                 damaged.append(chosen.step)
             else:
-                del self._snapshots[chosen.snapshot]
+                self._reject(chosen.snapshot)
         if problems:  # cannot train from scratch: a failed read may have overwritten some weights
             raise CheckpointError(
                 f"all checkpoints in {self._directory.path} are damaged ({next(filter(None, problems))}); "
@@ -152,18 +156,26 @@ class Resumption:
             min(Candidate(*offer) for each in offers for offer in each if offer[2] == name) for name in names
         ]
         if not in_memory and not self._has_consolidated:
-            self._consolidate()
+            self._consolidate(may_restore=True)
+            return self._candidates()
         steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
-    def _consolidate(self) -> None:
-        """Write the snapshots to disk, where all ranks can read them."""
-        snapshots, self._snapshots = list(self._snapshots.values()), {}
-        mirrors = self._mirrors
-        consolidation = Consolidation(
-            self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or []
-        )
-        self.reached_step = max(self.reached_step, consolidation.run(awaits_any_node=self._is_only_replica))
+    def _reject(self, name: str) -> None:
+        if name == self._restored:  # with another layout, ranks need the parts of other nodes
+            self._consolidate(may_restore=False)
+        else:
+            del self._snapshots[name]
+
+    def _consolidate(self, *, may_restore: bool) -> None:
+        """Bring a snapshot to the ranks that lack it, or else write it to disk, where all can read it."""
+        snapshots = [] if self._mirrors is None else list(self._snapshots.values())
+        consolidation = Consolidation(self._directory, self._ranks, snapshots, self._mirrors or [])
+        step = consolidation.run(self._memory if may_restore else None, awaits_any_node=self._is_only_replica)
+        self.reached_step, self._restored = max(self.reached_step, step), consolidation.restored
+        self._snapshots = {
+            each.name: each for each in snapshots_in(self._memory.slots) if each.name == self._restored
+        }
         self._has_consolidated = True
 
     def _report_rollback(self, step: int) -> None:

@@ -183,7 +183,7 @@ class Snapshotter:
         with ExitStack() as stack:
             mirrors = self._memory.held_mirrors(stack) if ranks.rank == self._memory.neighbors[0] else None
             resumption = Resumption(
-                self.directory, ranks, self._memory.slots, mirrors, is_only_replica=self._is_only_replica
+                self.directory, ranks, self._memory, mirrors, is_only_replica=self._is_only_replica
             )
             resumed = resumption.run(partial(self.read_state, read), self.files)
         self.reached_step = resumption.reached_step
@@ -197,6 +197,16 @@ class Snapshotter:
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
         self.directory.job = self._job
         self._plan_buffers(resumed, self._pair(resumed, mirrors))
+        if resumed is not None and resumed.is_restored:
+            self._save_restored()
+
+    def _save_restored(self) -> None:
+        """Begin a checkpoint, because the mirror that the lost node held is gone."""
+        if self._newest is None:
+            self._schedule.request_checkpoint()
+        else:
+            self._schedule.protect_newest()
+            self._writes.begin(self._newest.step, self._newest.read, is_live=False)
 
     def _pair(self, resumed: Resumed | None, mirrors: list[Snapshot] | None) -> Buffer | None:
         """Set up mirroring if the job can use it. Return the buffer whose mirrors outlived a restart."""
@@ -205,7 +215,8 @@ class Snapshotter:
         mirroring = Mirroring(self._memory.mirror_link, self._ranks, self._memory.nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
         not_newer = [each for each in snapshots_in(self._memory.slots) if each.step <= step]
-        kept = mirroring.find_mirrored(not_newer, mirrors)
+        # The new node holds no mirror yet. Keep the others, in case it fails too.
+        kept = mirroring.find_mirrored(not_newer, None if resumed and resumed.is_restored else mirrors)
         is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
         if not mirroring.pair(self._memory.session, kept, is_wanted=is_wanted):
             return None

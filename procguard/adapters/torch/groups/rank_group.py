@@ -66,6 +66,23 @@ class RankGroup:
         self._wait(dist.all_gather(gathered, own, self._group, async_op=True))
         return [json.loads(each.numpy().tobytes()) for each in gathered]
 
+    def send(self, rank: int, content: bytes) -> None:
+        """Send to a rank that calls ``receive``. Both block without calling ``check``."""
+        self._transfer(dist.send, rank, bytearray(len(content).to_bytes(8, "little")))
+        self._transfer(dist.send, rank, bytearray(content))
+
+    def receive(self, rank: int) -> bytearray:
+        length = int.from_bytes(self._transfer(dist.recv, rank, bytearray(8)), "little")
+        return self._transfer(dist.recv, rank, bytearray(length))
+
+    def _transfer(self, operation: Callable[..., object], rank: int, buffer: bytearray) -> bytearray:
+        try:
+            if buffer:  # Gloo closes the connection if a wait for a send times out, so this cannot poll
+                operation(torch.frombuffer(buffer, dtype=torch.uint8), rank, self._group)
+        except RuntimeError as error:
+            raise _lost(error) from None
+        return buffer
+
     def run_on_all_ranks(self, function: Callable[[], T]) -> T:
         """Call ``function``. If any rank raises ``UsageError`` or ``CheckpointError``, all ranks do."""
         try:
@@ -85,7 +102,9 @@ class RankGroup:
                 return
             except RuntimeError as error:
                 if has_ended:
-                    raise ReplicaGroupLost(
-                        f"another rank has failed ({short_error_message(error)}); restart all ranks"
-                    ) from None
+                    raise _lost(error) from None
             self.check()
+
+
+def _lost(error: RuntimeError) -> ReplicaGroupLost:
+    return ReplicaGroupLost(f"another rank has failed ({short_error_message(error)}); restart all ranks")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import sys
 import threading
@@ -74,6 +75,45 @@ def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper,
     keepers = [survivor] * 2 + [make_keeper()] * 2 * has_spare
     runs.run(*words, ranks=len(keepers), keepers=keepers)
     assert runs.starts()[1] >= mirrored > 0
+    runs.assert_trained(12)
+
+
+@pytest.mark.parametrize("words", [FSDP, (*FSDP, "--hsdp")], ids=["fsdp", "hsdp"])
+def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_lost_too(
+    runs, make_keeper, words
+):
+    keepers = [make_keeper() for _ in range(2 if words == FSDP else 4)]
+    for each in keepers:
+        each._save = lambda _: None
+    train_until_hung(runs, *words, keepers=keepers, holder=keepers[-1], snapshot_every=1)
+    hang_in_first_step = ["--faults", *(f"{step}:*:hang" for step in range(1, 9))]
+    for attempt in (1, 2):
+        lose(keepers[0])
+        keepers[0] = make_keeper()
+        keepers[0]._save = lambda _: None
+        for marker in runs.directory.glob("*:hang-*"):
+            marker.unlink()
+        runs.start(*words, *hang_in_first_step, ranks=len(keepers), keepers=keepers)
+        runs.until(lambda attempt=attempt: len(runs.events("hang")) == (attempt + 1) * len(keepers))
+        (step,) = until_saved(runs)
+        runs.kill()
+        assert runs.logs().count(f"Resuming from the snapshot of step {step} in memory") == attempt
+        runs.assert_trained(step)
+        shutil.rmtree(runs.checkpoints.dir_of(step))
+    runs.run(*words, ranks=len(keepers), keepers=keepers)
+    assert runs.starts() == [0, step, step, step]
+    runs.assert_trained(12)
+
+
+@pytest.mark.parametrize("change", ["nodes", "layout"])
+def test_a_mirror_that_does_not_fit_the_new_ranks_reaches_them_through_the_disk(runs, make_keeper, change):
+    lost, survivor, spare = make_keeper(), make_keeper(), make_keeper()
+    survivor._save = lambda _: None
+    mirrored = train_until_hung(runs, *FSDP, keepers=[lost, lost, survivor, survivor], holder=survivor)
+    lose(lost)
+    keepers = [spare, make_keeper() if change == "nodes" else spare, survivor, survivor]
+    runs.run(*(FSDP if change == "nodes" else ["--checkpointer"]), ranks=4, keepers=keepers)
+    assert runs.starts()[1] >= mirrored > 0 and "Resuming from the checkpoint" in runs.logs()
     runs.assert_trained(12)
 
 

@@ -7,7 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-torch = pytest.importorskip("torch")
+pytest.importorskip("torch")
+
+import torch
 
 from procguard.adapters.torch.checkpointing import reader
 from procguard.adapters.torch.checkpointing.capture import ShardSpec, lay_out

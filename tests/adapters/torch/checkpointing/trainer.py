@@ -202,6 +202,7 @@ def main(words):
     parser.add_argument("directory", type=Path)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--fsdp", action="store_true")
+    parser.add_argument("--hsdp", action="store_true")
     parser.add_argument("--checkpointer", action="store_true")
     parser.add_argument("--layout", choices=["plain", "tp", "tp+fsdp", "hsdp", "stages"])
     parser.add_argument("--divided", choices=["keys", "values", "local"])
@@ -225,8 +226,11 @@ def main(words):
     if options.fsdp:
         from torch.distributed.fsdp import fully_shard
 
+        mesh = None
+        if options.hsdp:
+            mesh = dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         for module in (model[0], model[3], model):
-            fully_shard(module)
+            fully_shard(module, mesh=mesh)
     arguments = {"checkpoint_dir": options.directory / "checkpoints"} | options.options
     (with_checkpointer if options.checkpointer else with_prepare)(options, model, data, arguments)
 

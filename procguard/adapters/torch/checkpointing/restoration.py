@@ -1,0 +1,135 @@
+"""Rebuilds a lost node's snapshot in the memory of its replacement, over the ranks' own connections.
+
+The mirror has the chunks that the lost node would have written. Its other chunks are replicated, and come
+from the parts of its ``sources``. For each part, the *server* that holds it and the new rank exchange:
+
+    index ->, <- spans, their bytes ->, whether the part is still unchanged ->
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.snapshots.format import Chunk
+from procguard.snapshots.memory import spare_bytes
+from procguard.snapshots.slots import DATA_START, PIECE_BYTES, Index, SealedSlot, Slot
+from procguard.system.decoding import resolved
+
+_log = logging.getLogger(__name__)
+
+
+def restore(
+    ranks: RankGroup,
+    memory: SnapshotMemory,
+    absent: set[int],
+    servers: Mapping[int, int],
+    held: Mapping[int, SealedSlot],
+) -> bool:
+    """Give the ``absent`` ranks their parts of a snapshot, and return whether all have them. Collective.
+
+    Args:
+        servers: maps the rank of each part to the rank that holds it now, which must not be absent.
+        held: the parts that this rank serves.
+    """
+    receiver = _Receiver(ranks, memory)
+
+    def transfer(rank: int, part: int) -> None:
+        if ranks.rank == rank:
+            receiver.fetch(servers[part])
+        elif ranks.rank == servers[part]:
+            _serve(ranks, rank, held[part])
+
+    # All ranks follow one order, so the blocking transfers cannot deadlock.
+    for rank in sorted(absent):
+        transfer(rank, rank)
+    for rank, sources in enumerate(ranks.gather(receiver.sources)):
+        for source in sources:
+            transfer(rank, source)
+    return all(ranks.gather(ranks.rank not in absent or receiver.seal()))
+
+
+def _serve(ranks: RankGroup, rank: int, held: SealedSlot) -> None:
+    ranks.send(rank, msgspec.json.encode(held.metadata))
+    for start, length in msgspec.json.decode(ranks.receive(rank)):
+        for offset, count in _pieces(start, length):
+            ranks.send(rank, os.pread(held.slot.descriptor, count, offset))
+    ranks.send(rank, msgspec.json.encode(held.slot.header() == held.header))
+
+
+class _Receiver:
+    """Fills an empty slot. After a problem, it keeps answering the servers, but seals nothing."""
+
+    _slot: Slot
+
+    def __init__(self, ranks: RankGroup, memory: SnapshotMemory) -> None:
+        self._ranks, self._memory = ranks, memory
+        self._index: Index | None = None
+        self._missing: list[Chunk] = []
+        self._end, self._problem = DATA_START, ""
+
+    @property
+    def sources(self) -> tuple[int, ...]:
+        return self._index.part.sources if self._index and self._missing else ()
+
+    def fetch(self, server: int) -> None:
+        """Copy the missing chunks that a part has. The first part must be this rank's mirror."""
+        ranks = self._ranks
+        index = msgspec.json.decode(ranks.receive(server), type=resolved(Index))
+        if self._index is None:
+            self._begin(index)
+        starts = {_identity(each): each.start for each in index.part.chunks}
+        wanted = [each for each in self._missing if _identity(each) in starts]
+        self._missing = [each for each in self._missing if _identity(each) not in starts]
+        ranks.send(server, msgspec.json.encode([(starts[_identity(each)], each.length) for each in wanted]))
+        for chunk in wanted:
+            for offset, count in _pieces(chunk.start, chunk.length):
+                if os.pwrite(self._slot.descriptor, ranks.receive(server), offset) != count:
+                    self._problem = f"{chunk.key!r} is truncated"
+        if not msgspec.json.decode(ranks.receive(server)):
+            self._problem = "the mirror changed while it was sent"
+
+    def _begin(self, mirror: Index) -> None:
+        chunks, neighbors = mirror.original_chunks or mirror.part.chunks, self._memory.neighbors
+        self._index = replace(mirror, part=replace(mirror.part, chunks=chunks), original_chunks=())
+        self._end = max((each.start + each.length for each in chunks), default=DATA_START)
+        empty = [each.slot for each in self._memory.buffers if each.slot.read_sealed() is None]
+        if mirror.neighbors != neighbors or not empty:
+            self._problem = "its node has other ranks than the lost one, or no free buffer"
+            return
+        self._slot = empty[0]
+        try:
+            self._slot.reserve(self._end, partial(spare_bytes, len(neighbors)))
+            self._missing = [*{each.start: each for each in chunks}.values()]  # tied weights share a start
+        except MemoryError as error:
+            self._slot.release()
+            self._problem = str(error)
+
+    def seal(self) -> bool:
+        assert self._index is not None
+        problem = self._problem or (self._missing and f"no node has {self._missing[0].key!r}")
+        if not problem:
+            try:
+                self._slot.seal(self._index, self._end)
+                return True
+            except (OSError, MemoryError) as error:
+                problem = str(error)
+        _log.warning(
+            "Rank %d cannot receive its mirror, so it resumes from disk: %s", self._ranks.rank, problem
+        )
+        return False
+
+
+def _identity(chunk: Chunk) -> object:
+    return chunk.key, chunk.group, chunk.dtype, chunk.offsets, chunk.sizes
+
+
+def _pieces(start: int, length: int) -> Iterator[tuple[int, int]]:
+    return ((start + done, min(PIECE_BYTES, length - done)) for done in range(0, length, PIECE_BYTES))
