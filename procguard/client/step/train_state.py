@@ -59,6 +59,8 @@ class TrainState:
         self._parts: dict[str, StateFns] = {}
         self.order_seed: int | None = None
         """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
+        self.order_states: dict[str, tuple[int, str]] = {}
+        """Maps a shuffled order to an epoch and its generator's state. An entry only saves recomputing it."""
         self.share_offset = 0
         """Added to the data position of a fixed global batch, whose size was different in earlier steps."""
         self.loop_start: tuple[int, int] | None = None
@@ -87,9 +89,9 @@ class TrainState:
     def fail(self) -> None:
         self.progress = self.progress._replace(commit_failures=self.progress.commit_failures + 1)
 
-    def save_progress(self) -> dict[str, int]:
+    def save_progress(self) -> dict[str, Any]:
         progress = self.progress
-        saved = {
+        saved: dict[str, Any] = {
             "step": progress.step,
             "batches_committed": progress.batches,
             "committed_in": progress.committed_in,
@@ -98,6 +100,8 @@ class TrainState:
             saved["share_offset"] = self.share_offset
         if self.loop_start is not None:
             saved["loop_value"], saved["loop_bound"] = self.loop_start
+        if self.order_states:
+            saved["order_states"] = self.order_states.copy()
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
@@ -108,9 +112,10 @@ class TrainState:
         complement. Only ``load_progress`` knows this, and restores the quorum ID as 0 (unknown).
         """
         saved = {key: each for key, each in self.save_progress().items() if not key.startswith("loop_")}
+        saved.pop("order_states", None)
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
 
-    def load_progress(self, saved: dict[str, int]) -> None:
+    def load_progress(self, saved: dict[str, Any]) -> None:
         """Restore the counters. Raises ``UsageError`` if ``saved`` is not a Manager's state dict."""
         try:
             step, batches = int(saved["step"]), int(saved["batches_committed"])
@@ -124,6 +129,7 @@ class TrainState:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
         self.share_offset = offset
+        self.order_states.update(saved.get("order_states", {}))
         if "loop_value" in saved:
             self.loop_start = saved["loop_value"], saved["loop_bound"]
 

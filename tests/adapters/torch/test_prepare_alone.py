@@ -10,6 +10,7 @@ import copy
 import io
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -70,6 +71,39 @@ def rate(run):
 def test_a_seeded_generator_gives_the_same_sample_order_as_without_procguard(start, options):
     run, plain = start(shuffled(7, **options)), shuffled(7, **options)
     assert [one_pass(run) for _ in run.loader.epochs(3)] == [[b.tolist() for b in plain] for _ in range(3)]
+
+
+@pytest.mark.parametrize("source", ["checkpoint", "peer"])
+@pytest.mark.parametrize(
+    "options", [{}, {"num_workers": 1, "persistent_workers": True, "prefetch_factor": 4}]
+)
+def test_a_resume_continues_a_generators_order_without_replaying_all_epochs(
+    start, tmp_path, monkeypatch, source, options
+):
+    plain = shuffled(7, **options)
+    expected = [[batch.tolist() for batch in plain] for _ in range(13)]
+    first = start(shuffled(7, **options), checkpoint_dir=tmp_path)
+    assert [one_pass(first) for _ in first.loader.epochs(12)] == expected[:12]
+    first.manager.shutdown()
+    monkeypatch.setattr(torch, "randperm", permutations := Mock(wraps=torch.randperm))
+    second = start(shuffled(7, **options), checkpoint_dir=tmp_path if source == "checkpoint" else None)
+    if source == "peer":
+        second.manager._state.load(first.manager._state.save())
+    assert [one_pass(second) for _ in second.loader.epochs(13)] == expected[12:]
+    assert permutations.call_count <= 2 * 5
+
+
+def test_shuffling_a_large_dataset_and_allocating_a_large_buffer_are_pauses(
+    start, tmp_path, monkeypatch, caplog
+):
+    caplog.set_level("DEBUG", "procguard.client.progress")
+    monkeypatch.setattr("procguard.adapters.torch.data.elastic_sampler.SLOW_SHUFFLE_SAMPLES", 12)
+    monkeypatch.setattr("procguard.adapters.torch.checkpointing.snapshotter.SLOW_BUFFER_BYTES", 0)
+    run = start(shuffled(7), checkpoint_dir=tmp_path)
+    for _ in run.loader.epochs(2):
+        one_pass(run)
+    assert caplog.text.count("paused: shuffling") == 2
+    assert caplog.text.count("paused: allocating a snapshot") == 1
 
 
 def test_the_seed_of_a_weighted_samplers_generator_determines_the_sample_order(start):

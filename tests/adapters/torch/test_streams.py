@@ -22,12 +22,15 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: E402
 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
+from procguard.adapters.torch.data import slow_work  # noqa: E402
 from procguard.adapters.torch.data.stream_plan import Position, Report, StepPlan  # noqa: E402
+from procguard.client import progress  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
 from tests.harness.process import REPOSITORY  # noqa: E402
 from tests.harness.waiting import (  # noqa: E402
     LONG_DEADLINE_S,
+    until,
 )
 
 pytestmark = pytest.mark.sample(1)
@@ -161,6 +164,32 @@ def test_a_surviving_replica_continues_a_failed_peers_shard_without_rereading_it
     before = Numbers.reads
     assert job.step([0]) == [(0, shard, i) for shard in range(2) for i in range(500, 510)]
     assert Numbers.reads - before <= 64
+
+
+def is_paused():
+    return bool(progress._reporter(os.getpid())._pauses)
+
+
+def test_resuming_a_peers_shard_is_a_pause_and_ordinary_reading_is_not():
+    paused = []
+
+    class Watched(Numbers):
+        def __iter__(self):
+            for sample in super().__iter__():
+                paused.append(is_paused())
+                yield sample
+
+    job = job_of(Watched([1000] * 2), 40, global_batch_size=80)
+    for replicas, resumes in [([0, 1], False), ([0, 1], False), ([0], True), ([0], False)]:
+        paused.clear()
+        job.step(replicas)
+        assert set(paused) == {resumes}
+
+
+def test_a_pause_for_slow_work_ends_if_the_work_hangs(monkeypatch):
+    monkeypatch.setattr(slow_work, "PAUSE_S_MAX", 0.01)
+    with slow_work.slow_work("seeking"):
+        assert until(lambda: not is_paused())
 
 
 @in_new_interpreter

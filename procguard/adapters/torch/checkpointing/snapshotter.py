@@ -14,12 +14,13 @@ All ranks of a replica make the same calls. A typical step is::
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -41,6 +42,7 @@ from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, Script
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
+from procguard.client.progress import pause_progress
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
@@ -55,8 +57,22 @@ from procguard.system.threads import JobThread
 
 COMPARE_FIRST, COMPARE_EVERY = 8, 101
 """The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
+SLOW_BUFFER_BYTES = 256 << 20
+"""Allocating and pinning a larger buffer is declared as a pause."""
 
 _log = logging.getLogger(__name__)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """A snapshot creates short-lived objects for each tensor. Thousands would trigger a full collection."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class _SnapshotHandle(NamedTuple):
@@ -451,6 +467,7 @@ class Snapshotter:
         part = replace(part, job=self._job, keep_every=self._options.keep_every or 0, sources=sources)
         return part, capture.sources, end
 
+    @_without_garbage_collection()
     def _begin_snapshot(
         self, step: int, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
     ) -> bool:
@@ -464,7 +481,8 @@ class Snapshotter:
         if buffer.chunks is not part.chunks:
             pins = any(source.data.is_cuda for source in sources.values())
             try:
-                buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
+                with pause_progress("allocating a snapshot") if end > SLOW_BUFFER_BYTES else nullcontext():
+                    buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
             except MemoryError as error:
                 _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
                 buffer.release()

@@ -97,8 +97,8 @@ class ElasticLoader:
             drawn = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
             if drawn is not None:
-                size = self._source.sampler.order.dataset_size
-                self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, size))
+                schedule = weakref.proxy(self._source.sampler)  # which holds the order
+                self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, schedule))
         self.sampler = self._source.sampler
         self.sampler.skips_bad_batches = skip_bad_batches
         self.original = loader

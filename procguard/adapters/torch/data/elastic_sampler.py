@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import nullcontext
 from typing import Any
 
 from torch.utils.data import Sampler
@@ -11,7 +12,11 @@ from procguard.adapters.torch.data.batch_order import BatchPosition
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_order
 from procguard.adapters.torch.data.custom_order import CustomOrder
 from procguard.adapters.torch.data.generator_order import EpochPermutations
+from procguard.adapters.torch.data.slow_work import slow_work
 from procguard.client.step.replica import Replica
+
+SLOW_SHUFFLE_SAMPLES = 100_000
+"""Drawing the order of this many samples is declared as a pause."""
 
 
 class ElasticSampler(BatchSchedule, Sampler[list[int]]):
@@ -62,6 +67,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         """The ``order_seed`` and fallback seed that the current order was built from."""
         self._own_seed = self._fallback_seed = seed
         self._permutations: EpochPermutations | None = None
+        self._drawn_epoch = -1
 
     def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
         """Follow the order of another sampler, such as ``DistributedSampler``.
@@ -94,11 +100,17 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         """Return the dataset indices of a batch."""
         seed = self.order_seed
         if (seed, self._fallback_seed) != self._seeds and self._make_permutations is not None:
-            self._seeds = seed, self._fallback_seed
+            self._seeds, self._drawn_epoch = (seed, self._fallback_seed), -1
             self.order = self.order._replace(seed=self._fallback_seed if seed is None else self._own_seed)
             self._permutations = None if seed is None else self._make_permutations(seed)
             if self._custom is not None:
                 self._custom.reseed(self.order.seed if seed is None else seed)
-        if self._custom is not None:
-            return self._custom.samples(self.order, place)
-        return self.order.samples(place, None if self._permutations is None else self._permutations.of_epoch)
+        order = self.order
+        epoch = ((order.batch_index(place) + 1) * order.batch_size - 1) // order.dataset_size
+        # Some orders have to replay the epochs in between.
+        is_slow = abs(epoch - self._drawn_epoch) * order.dataset_size >= SLOW_SHUFFLE_SAMPLES
+        self._drawn_epoch = epoch
+        with slow_work("shuffling") if is_slow else nullcontext():
+            if self._custom is not None:
+                return self._custom.samples(order, place)
+            return order.samples(place, None if self._permutations is None else self._permutations.of_epoch)

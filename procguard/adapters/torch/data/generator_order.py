@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import zlib
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -10,7 +11,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.data.batch_order import EPOCH_CACHE_SIZE
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.data.custom_order import sampler_chain
+from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import SEED_MODULUS
 
 
@@ -42,26 +45,51 @@ def _permutation(size: int, seed: int) -> torch.Tensor:
 
 
 class GeneratorOrder:
-    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``."""
+    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``.
 
-    def __init__(self, loader: DataLoader[Any], size: int, seed: int) -> None:
-        self._size, self._seed = size, seed
+    Each epoch depends on all earlier ones. The generator's state at the start of a recent epoch is therefore
+    recorded in ``Loop.order_states``, from which a resumed or healed replica continues.
+    """
+
+    def __init__(self, loader: DataLoader[Any], schedule: BatchSchedule, seed: int) -> None:
+        self._size, self._seed = schedule.order.dataset_size, seed
+        self._schedule, self._recorded = schedule, loop_of(schedule.manager).order_states
         self._seeds_workers = loader.generator is not None
         self._is_persistent = loader.persistent_workers
         self._generator, self._next_epoch = torch.Generator().manual_seed(seed), 0
         self._epochs: dict[int, torch.Tensor] = {}
+        self._starts: dict[int, torch.Tensor] = {}
+        """The generator's state before each epoch that is not recorded yet."""
+        self._key = f"{seed}-{self._size}-{self._seeds_workers:d}-{self._is_persistent:d}"
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        if epoch not in self._epochs and epoch < self._next_epoch:
-            self._generator.manual_seed(self._seed)
-            self._next_epoch, self._epochs = 0, {}
+        if epoch not in self._epochs:
+            self._seek(epoch)
         while epoch not in self._epochs:
+            self._record_start()
             self._epochs[self._next_epoch] = self._draw()
             # Cache one extra epoch, because prefetching runs ahead of the current step.
             self._epochs.pop(self._next_epoch - EPOCH_CACHE_SIZE - 1, None)
             self._next_epoch += 1
         indices: list[int] = self._epochs[epoch][first:end].tolist()
         return indices
+
+    def _seek(self, epoch: int) -> None:
+        """Move the generator to the latest known start of an epoch that is not after ``epoch``."""
+        if epoch < self._next_epoch:
+            self._generator.manual_seed(self._seed)
+            self._next_epoch, self._epochs = 0, {}
+        recorded, state = self._recorded.get(self._key, (0, ""))
+        if self._next_epoch < recorded <= epoch:
+            self._generator.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
+            self._next_epoch, self._epochs = recorded, {}
+
+    def _record_start(self) -> None:
+        """An epoch that only prefetching has reached would be of no use to a resume."""
+        self._starts[self._next_epoch] = self._generator.get_state()
+        for epoch in sorted(each for each in self._starts if each <= self._schedule.epoch):
+            state = self._starts.pop(epoch).numpy().tobytes()
+            self._recorded[self._key] = epoch, base64.b64encode(state).decode()
 
     def _draw(self) -> torch.Tensor:
         generator = self._generator

@@ -36,11 +36,14 @@ class ShardReaders:
         self._open: dict[Key, _OpenShard] = {}
         self._workers: dict[int, _WorkerProcess] = {}
 
+    def is_open_at(self, epoch: int, cursor: Cursor) -> bool:
+        shard = self._open.get((epoch, cursor.shard))
+        return shard is not None and (cursor.block in shard.blocks or cursor.block == shard.next_block)
+
     def seek(self, epoch: int, cursor: Cursor) -> None:
         """Start reading at a cursor, and release the blocks before it."""
         key = epoch, cursor.shard
-        shard = self._open.get(key)
-        if shard is not None and cursor.block not in shard.blocks and cursor.block != shard.next_block:
+        if key in self._open and not self.is_open_at(epoch, cursor):
             self._close(key)
         if key not in self._open:
             self._open[key] = self._open_shard(epoch, cursor)

@@ -17,6 +17,7 @@ from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_or
 from procguard.adapters.torch.data.job_values import job_maximum
 from procguard.adapters.torch.data.shard_readers import Key, ShardReaders
 from procguard.adapters.torch.data.shards import Shards
+from procguard.adapters.torch.data.slow_work import slow_work
 from procguard.adapters.torch.data.stream_plan import Cursor, Position, Report, StepPlan
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import derived_seed, seeded
@@ -231,13 +232,18 @@ class StreamSource:
         """Read this rank's lanes, and return the positions of those whose first sample it consumes."""
         epoch, _, cursors = plan.position
         reads = {lane: numbers for lane, numbers in plan.reads.items() if local_indices.intersection(numbers)}
-        for lane in reads:
-            self._readers.seek(epoch, cursors[lane])
-            used_shards.add((epoch, cursors[lane].shard))
+        # A dataset may resume a shard by reading it again up to its position.
+        resumes = any(
+            cursors[lane].state and not self._readers.is_open_at(epoch, cursors[lane]) for lane in reads
+        )
+        with slow_work("resuming a shard") if resumes else nullcontext():
+            for lane in reads:
+                self._readers.seek(epoch, cursors[lane])
+                used_shards.add((epoch, cursors[lane].shard))
+            results = {lane: self._readers.read(epoch, cursors[lane], len(reads[lane])) for lane in reads}
         updates = {}
         for lane, numbers in reads.items():
-            before = cursors[lane]
-            found, after = self._readers.read(epoch, before, len(numbers))
+            before, (found, after) = cursors[lane], results[lane]
             first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
             for number, (index, sample) in zip(numbers, found, strict=False):
                 if number in local_indices:

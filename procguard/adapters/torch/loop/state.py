@@ -38,6 +38,7 @@ class Loop:
         script_may_repair: whether non-finite gradients fail a step only if they are there at its commit.
         recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
         batches_can_move: whether another replica would compute the same gradients from a step's batches.
+        order_states: see ``TrainState``. Only a ``TrainingManager`` saves them.
         sum_at_commit: returns an array that the commit barrier sums over replicas, or None if it cannot.
     """
 
@@ -53,6 +54,7 @@ class Loop:
         self.recorder: Any = None
         self.batches_can_move = True
         self.sum_at_commit: Callable[[list[float]], Any] = lambda values: None
+        self.order_states: dict[str, tuple[int, str]] = {}
         self._registered = Counter[str]()
 
     def is_between_optimizer_steps(self) -> bool:

@@ -93,6 +93,7 @@ class TrainingManager(Manager):
         elif self._checkpoint_options is not None:
             arguments.setdefault("progress_timeout", "auto")
         super().__init__(**arguments)
+        loop_of(self).order_states = self._state.order_states
         if self._checkpoint_options is not None:
             self._progress.restart_after_s = self._options.timeout.total_seconds()
         self._is_first_replica = not settings.replica_group_id

@@ -8,6 +8,7 @@ keeper holds a node's snapshots while the training processes restart. Checkpoint
 from __future__ import annotations
 
 import errno
+import gc
 import random
 import re
 import shutil
@@ -629,3 +630,16 @@ def test_the_single_replica_membership_stub_has_every_attribute_that_the_step_co
     used = set(re.findall(r"\b_membership\.(\w+)", sources))
     lone = LoneMembership("job", "0", RankGroup(0, 1))
     assert {name for name in used if not hasattr(lone, name)} == set()
+
+
+@pytest.mark.parametrize("was_enabled", [True, False])
+def test_a_snapshot_suspends_the_garbage_collector_and_restores_the_scripts_setting(
+    tmp_path, request, was_enabled
+):
+    model, seen = torch.nn.Linear(2, 2), []
+    request.addfinalizer(gc.enable)
+    gc.enable() if was_enabled else gc.disable()
+    with Checkpointer(tmp_path, model, torch.optim.SGD(model.parameters(), 0.1)) as checkpointer:
+        model.register_state_dict_pre_hook(lambda *_: seen.append(gc.isenabled()))
+        checkpointer.end_step()
+        assert (seen, gc.isenabled()) == ([False], was_enabled)
