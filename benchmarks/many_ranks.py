@@ -58,7 +58,9 @@ def first_rank_operations(path: Path, ranks: int, parameters: int) -> int:
         for rank in range(1, ranks):
             (file := path / STAGING / f"{STEP}-{SNAPSHOT}.{rank}.other-host.tmp").touch()
             stack.callback(file.unlink)
-        functions = [(os, name) for name in ("listdir", "scandir", "open", "utime", "fsync")]
+        functions: list[tuple[Any, str]] = [
+            (os, name) for name in ("listdir", "scandir", "open", "utime", "fsync")
+        ]
         functions += [(Path, name) for name in ("stat", "mkdir", "replace", "unlink")]
         counters = [
             stack.enter_context(patch.object(owner, name, autospec=True, side_effect=getattr(owner, name)))

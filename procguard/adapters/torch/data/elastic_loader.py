@@ -97,7 +97,7 @@ class ElasticLoader:
             drawn = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
             if drawn is not None:
-                schedule = weakref.proxy(self._source.sampler)  # which holds the order
+                schedule: Any = weakref.proxy(self._source.sampler)  # avoids a reference cycle
                 self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, schedule))
         self.sampler = self._source.sampler
         self.sampler.skips_bad_batches = skip_bad_batches
