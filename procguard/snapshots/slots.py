@@ -50,6 +50,8 @@ class Index(msgspec.Struct, frozen=True):
     job: Job
     keep: int
     """The number of checkpoints to keep on disk."""
+    original_chunks: tuple[Chunk, ...] = ()
+    """In a mirror that omits spare chunks, all chunks of the slot that it was copied from."""
 
 
 class Slot:
@@ -163,7 +165,10 @@ class Snapshot(NamedTuple):
         """Write this node's parts of the checkpoint. Returns whether all nodes' parts are now on disk."""
         done = [
             directory.write(
-                each.metadata.part, partial(_read_with_progress, each, on_progress), each.metadata.keep
+                each.metadata.part,
+                partial(_read_with_progress, each, on_progress),
+                each.metadata.keep,
+                on_progress=on_progress,
             )
             for each in self.by_rank.values()
         ]
@@ -180,7 +185,11 @@ class Snapshot(NamedTuple):
             chunks = tuple(replace(chunk, is_spare=False) for chunk in each.metadata.part.chunks)
             part = replace(each.metadata.part, snapshot=name, chunks=chunks)
             done = directory.write(
-                part, partial(_read_with_progress, each, on_progress), each.metadata.keep, self.by_rank
+                part,
+                partial(_read_with_progress, each, on_progress),
+                each.metadata.keep,
+                self.by_rank,
+                on_progress,
             )
         return done
 

@@ -14,12 +14,13 @@ All ranks of a replica make the same calls. A typical step is::
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,7 +29,7 @@ from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
-from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
+from procguard.adapters.torch.checkpointing.capture import Capturer, Layout, ShardSpec, Source, lay_out
 from procguard.adapters.torch.checkpointing.disk_writes import STALL_S, Content, DiskWrites
 from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.generators import generator_state
@@ -41,6 +42,7 @@ from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, Script
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
+from procguard.client.progress import pause_progress
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
@@ -55,8 +57,22 @@ from procguard.system.threads import JobThread
 
 COMPARE_FIRST, COMPARE_EVERY = 8, 101
 """The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
+SLOW_BUFFER_BYTES = 256 << 20
+"""Allocating and pinning a larger buffer is declared as a pause."""
 
 _log = logging.getLogger(__name__)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """A snapshot creates short-lived objects for each tensor. Thousands would trigger a full collection."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class _SnapshotHandle(NamedTuple):
@@ -131,7 +147,7 @@ class Snapshotter:
         self._capturer = Capturer(model, ranks.rank)
         self._compares = may_diverge and any(ranks.gather(len(model.replicated_ranks) > 1))
         self._frozen = self._resources.enter_context(closing(FrozenParameters()))
-        self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
+        self._layout: tuple[list[ShardSpec], Layout] | None = None
         self._volatile: set[str] = set()
         """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
         self._versions: list[tuple[str, torch.Tensor, int]] = []
@@ -177,10 +193,13 @@ class Snapshotter:
         self._job = replace(self._job, since=ranks.gather(time.time())[0])
         ranks.run_on_all_ranks(partial(use_directory, self.directory.path, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
+        if ranks.rank == 0:
+            with suppress(OSError):
+                self.directory.publish_abandoned()
         with ExitStack() as stack:
             mirrors = self._memory.held_mirrors(stack) if ranks.rank == self._memory.neighbors[0] else None
             resumption = Resumption(
-                self.directory, ranks, self._memory.slots, mirrors, is_only_replica=self._is_only_replica
+                self.directory, ranks, self._memory, mirrors, is_only_replica=self._is_only_replica
             )
             resumed = resumption.run(partial(self.read_state, read), self.files)
         self.reached_step = resumption.reached_step
@@ -194,6 +213,16 @@ class Snapshotter:
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
         self.directory.job = self._job
         self._plan_buffers(resumed, self._pair(resumed, mirrors))
+        if resumed is not None and resumed.is_restored:
+            self._save_restored()
+
+    def _save_restored(self) -> None:
+        """Begin a checkpoint, because the mirror that the lost node held is gone."""
+        if self._newest is None:
+            self._schedule.request_checkpoint()
+        else:
+            self._schedule.protect_newest()
+            self._writes.begin(self._newest.step, self._newest.read, is_live=False)
 
     def _pair(self, resumed: Resumed | None, mirrors: list[Snapshot] | None) -> Buffer | None:
         """Set up mirroring if the job can use it. Return the buffer whose mirrors outlived a restart."""
@@ -202,7 +231,8 @@ class Snapshotter:
         mirroring = Mirroring(self._memory.mirror_link, self._ranks, self._memory.nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
         not_newer = [each for each in snapshots_in(self._memory.slots) if each.step <= step]
-        kept = mirroring.find_mirrored(not_newer, mirrors)
+        # The new node holds no mirror yet. Keep the others, in case it fails too.
+        kept = mirroring.find_mirrored(not_newer, None if resumed and resumed.is_restored else mirrors)
         is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
         if not mirroring.pair(self._memory.session, kept, is_wanted=is_wanted):
             return None
@@ -232,7 +262,10 @@ class Snapshotter:
         saved, is_same_rank = resumed.reader.skeleton.get(SETTINGS_KEY), resumed.state["rng"] is not None
         self._settings.load(saved, is_same_rank=is_same_rank, logs=not self._ranks.rank)
         if resumed.slot is None:
-            report_borrowed_optimizer_state(resumed.reader, self._ranks, self._model.shares_optimizer_state)
+            with suppress(Damaged, OSError):  # in a part that no rank needs
+                report_borrowed_optimizer_state(
+                    resumed.reader, self._ranks, self._model.shares_optimizer_state
+                )
         try:
             load(resumed)
         except UsageError as error:
@@ -263,7 +296,7 @@ class Snapshotter:
             self.directory.mark_damaged(step)
         for step in self.directory.steps()[:1]:
             with suppress(Damaged):
-                self._disk.newest = step, self.directory.read(step)[1]
+                self._disk.newest = step, self.directory.published_at(step)
 
     def _plan_buffers(self, resumed: Resumed | None, mirrored: Buffer | None) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
@@ -426,14 +459,15 @@ class Snapshotter:
         state[SETTINGS_KEY] = self._settings.encode()
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
-            self._layout = capture.shards, *lay_out(capture.shards, rank, self._memory.nodes)
+            self._layout = capture.shards, lay_out(capture.shards, rank, self._memory.nodes)
             self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._memory.nodes)
-        _, chunks, end = self._layout
+        chunks, end, sources = self._layout[1]
         name, size = f"{self._memory.session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
-        part = replace(part, job=self._job, keep_every=self._options.keep_every or 0)
+        part = replace(part, job=self._job, keep_every=self._options.keep_every or 0, sources=sources)
         return part, capture.sources, end
 
+    @_without_garbage_collection()
     def _begin_snapshot(
         self, step: int, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
     ) -> bool:
@@ -447,7 +481,8 @@ class Snapshotter:
         if buffer.chunks is not part.chunks:
             pins = any(source.data.is_cuda for source in sources.values())
             try:
-                buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
+                with pause_progress("allocating a snapshot") if end > SLOW_BUFFER_BYTES else nullcontext():
+                    buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
             except MemoryError as error:
                 _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
                 buffer.release()
@@ -610,6 +645,8 @@ class Snapshotter:
             is_complete=is_complete,
         ):
             self._release_all()
+            if is_complete and is_writer and self._link is not None and self._ranks.rank == 0:
+                self._link.announce_finish(step)
 
     def _release_all(self) -> None:
         self._newest = None
