@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
@@ -33,11 +33,15 @@ STEADY_STEPS, SAVE_EVERY = 12, 10
 WINDOW_STEPS, COPY_STEPS = 100, 5
 START_S, LIMIT_S = 300.0, 90.0
 PAUSE_S_MAX, REPEATED_MAX, SLOWDOWN_MAX = 20.0, 2, 1.03
+WARM_RATIO_MAX = 0.35
+IMPORT_STEPS = 30
+"""The time that a spare gets to import PyTorch and become warm."""
 
 Commit = dict[str, Any]
 LAUNCH = (f"--nproc-per-node={RANKS}", "-m", "benchmarks.node_loss_worker")
 PROCGUARD = ("procguard-run", f"--nnodes={NODES}", "--checkpoint-dir=shared")
 REPLICAS, WORLD = (*PROCGUARD, f"--replicas={NODES}", *LAUNCH, "replicas"), (*PROCGUARD, *LAUNCH, "snapshot")
+WARM_WORLD = (*PROCGUARD, "--warm-restart", *LAUNCH, "snapshot")
 
 
 def torchrun(nodes: str) -> tuple[str, ...]:
@@ -57,6 +61,7 @@ def torchrun(nodes: str) -> tuple[str, ...]:
 class Cost(NamedTuple):
     pause_s: float
     repeated: int
+    has_read_disk: bool = False
 
 
 def cost_of(commits: Sequence[Commit], host: str, lost_at: float) -> Cost | None:
@@ -142,7 +147,11 @@ def lose_shard(command: Sequence[str], trial: int) -> Cost | None:
     with running(command) as job:
         job.hosts.start(NODES, command)
         job.await_steps(2 * SAVE_EVERY + 2 * trial)
-        return job.lose(1)
+        if command == WARM_WORLD:
+            job.await_steps(IMPORT_STEPS)
+        cost = job.lose(1)
+        logs = job.log(0) + job.log(NODES)
+        return cost and cost._replace(has_read_disk="Resuming from the checkpoint" in logs)
 
 
 def add_losses(report: Report, name: str, costs: Sequence[Cost | None]) -> list[Cost]:
@@ -165,9 +174,17 @@ def measure_node_0(report: Report, trials: int) -> None:
 
 def measure_shard(report: Report, trials: int) -> None:
     costs = add_losses(report, "shard, ProcGuard", [lose_shard(WORLD, at) for at in range(trials)])
-    add_losses(report, "shard, torchrun", [lose_shard(torchrun(str(NODES)), at) for at in range(trials)])
+    warm = add_losses(report, "shard, warm spare", [lose_shard(WARM_WORLD, at) for at in range(trials)])
+    plain = add_losses(
+        report, "shard, torchrun", [lose_shard(torchrun(str(NODES)), at) for at in range(trials)]
+    )
     most = max(each.repeated for each in costs)
-    report.targets.append(Target.at_most("shard lost: most steps repeated", REPEATED_MAX, most))
+    ratio = median(each.pause_s for each in warm) / median(each.pause_s for each in plain)
+    report.targets += [
+        Target.at_most("shard lost: most steps repeated", REPEATED_MAX, most),
+        Target.at_most("shard lost: pause with a warm spare relative to torchrun", WARM_RATIO_MAX, ratio),
+        Target.at_most("shard lost: resumes from disk", 0, sum(each.has_read_disk for each in costs + warm)),
+    ]
 
 
 def measure_mirrors(report: Report, trials: int) -> None:

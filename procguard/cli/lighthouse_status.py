@@ -20,6 +20,7 @@ import click
 
 from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find, parsed, timeout_of
 from procguard.cli import health
+from procguard.cli.incidents import pluralize
 from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
 from procguard.lighthouse.lease import find_lighthouse
@@ -155,6 +156,9 @@ def _run_lines(run: RunView) -> Iterator[str]:
     status = run.status
     number = status.round.number
     yield f"  Round {number}: {join_names(run.nodes)}" if number else "  No round yet"
+    if run.mirrored_step is not None:
+        at_risk = pluralize(max(0, run.step - run.mirrored_step), "step")
+        yield f"  Mirrored up to step {run.mirrored_step}: {at_risk} at risk if a node is lost"
     if status.called_off:
         yield f"  Canceled: {status.called_off}"
     if status.restart_count:

@@ -100,6 +100,12 @@ class SnapshotKeeper:
             self._listen()
         return {SOCKET_ENV_VAR: self._path}
 
+    @property
+    def mirrored_step(self) -> int | None:
+        """The step of the mirrors that this node holds for the trainers' latest directory. Never blocks."""
+        services = tuple(self._mirrors.values())
+        return services[-1].store.step if services else None
+
     def _listen(self) -> None:
         with suppress(OSError):
             self._stack.close()

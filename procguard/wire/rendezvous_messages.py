@@ -35,7 +35,7 @@ class HostedReplica(NamedTuple):
     quorum_timeout_s: Seconds
 
 
-@optional_fields("keep_alive_s", "replica")
+@optional_fields("keep_alive_s", "replica", "has_default_keep_alive")
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
 
@@ -52,6 +52,8 @@ class NodeOffer(NamedTuple):
     The largest value of any node applies. If all are 0, the lighthouse's own timeouts apply.
     """
     replica: HostedReplica | None = None
+    has_default_keep_alive: bool = False
+    """Whether the user has left ``keep_alive_s`` unset, so that a spare may replace a node sooner."""
 
 
 class RoundNode(NamedTuple):
@@ -127,7 +129,7 @@ class CancelCause(NamedTuple):
     """The node that caused it, if any."""
 
 
-@optional_fields("failure_kind")
+@optional_fields("failure_kind", "step", "mirrored_step")
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
 
@@ -149,6 +151,9 @@ class NodeReport(NamedTuple):
     claim: RoundAssignment | None
     """The node's copy of the assignment for ``round``, from which a restarted lighthouse recovers."""
     failure_kind: CancelKind = CancelKind.WORKER_FAILED
+    step: UInt63 = 0
+    mirrored_step: UInt63 | None = None
+    """The step of the other node's snapshot that this one holds. Neither step changes ``serial``."""
 
 
 NOTES_PREFIX = "procguard/notes/"

@@ -188,12 +188,16 @@ class CostView(NamedTuple):
     """
 
 
+@optional_fields("step", "mirrored_step")
 class RunView(NamedTuple):
     """The status of a torchrun-style elastic job, whose members are nodes rather than replicas."""
 
     status: RunStatus
     nodes: tuple[Name, ...]
     """The nodes of the last round, by group rank."""
+    step: UInt63 = 0
+    mirrored_step: UInt63 | None = None
+    """The step to which the loss of a node would take the job back, or None if it has no mirrors."""
 
 
 class HealthState(IntEnum):

@@ -59,6 +59,7 @@ from procguard.wire.snapshot_messages import (
     JobView,
     MemberView,
     QuorumView,
+    RunView,
     SnapshotRequest,
 )
 
@@ -494,9 +495,10 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         NodeListAnswer: {"is_other_job": False, "stop_request": ""},
         LaunchStatus: {"remarks": ()},
         **{kind: {"sender": ""} for kind in (wire.Kill, wire.Drain)},
-        NodeReport: {"failure_kind": CancelKind.WORKER_FAILED},
+        NodeReport: {"failure_kind": CancelKind.WORKER_FAILED, "step": 0, "mirrored_step": None},
+        RunView: {"step": 0, "mirrored_step": None},
         RunStatus: {"cancel_cause": None},
-        NodeOffer: {"keep_alive_s": 0.0, "replica": None},
+        NodeOffer: {"keep_alive_s": 0.0, "replica": None, "has_default_keep_alive": False},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},
         Departure: {"is_main": None},

@@ -126,6 +126,8 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             join_timeout_s=found.join_timeout_s,
             connect_timeout_s=found.connect_timeout_s,
             keep_alive_s=found.keep_alive_s,
+            has_default_keep_alive=not plan.rdzv_configs.keys()
+            & {"keep_alive_interval", "keep_alive_max_attempt"},
             is_shared=is_shared,
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,

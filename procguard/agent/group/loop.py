@@ -147,6 +147,7 @@ class GroupLoop:
                     with contextlib.suppress(Empty):
                         event = self._inbox.get(timeout=timeout_s)
                     self._observe()
+                    self._report_mirror()
                     self._handle(event)
                 self._finish(self._outcome)
             return self._result(self._outcome)
@@ -339,6 +340,14 @@ class GroupLoop:
         )
         with self._hangs as detector:
             detector.restart_obstacle = self._machine.restart_obstacle or self._missing_evidence()
+
+    def _report_mirror(self) -> None:
+        if isinstance(self._rendezvous, LighthouseRendezvous):
+            step, mirrored = self._hangs.last_step, self._runner.snapshots.mirrored_step
+            # Until the restarted workers train, the mirrors may be those of another set of nodes.
+            if step is None or not 0 <= step < 1 << 63 or self._machine.phase is not Phase.RUNNING:
+                step, mirrored = 0, None
+            self._rendezvous.record_steps(step, mirrored)
 
     def _missing_evidence(self) -> str:
         """Return why workers that only seem to hang cannot be told from those that do, or an empty string."""

@@ -36,6 +36,7 @@ def connect(
     join_timeout_s: float = 600.0,
     connect_timeout_s: float = 60.0,
     keep_alive_s: float = 0.0,
+    has_default_keep_alive: bool = False,
     is_shared: bool = True,
     fixed_address: Address | None = None,
     may_move: bool = False,
@@ -93,6 +94,7 @@ def connect(
         keep_alive_s=keep_alive_s,
         replica=_replica_group_of_run(settings, run_id),
         waits_as_spare=waits_as_spare,
+        has_default_keep_alive=has_default_keep_alive,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     if settings.keys and not is_shared:

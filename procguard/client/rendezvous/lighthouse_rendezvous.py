@@ -84,6 +84,7 @@ class NodeOptions(NamedTuple):
     """Set if this run's workers form one replica group of a fault-tolerant training job."""
     waits_as_spare: bool = False
     """Whether the time as a spare of a full run is exempt from ``join_timeout_s``."""
+    has_default_keep_alive: bool = False
 
 
 class LighthouseRendezvous:
@@ -190,6 +191,10 @@ class LighthouseRendezvous:
             self._session.workers_failed(text, time.monotonic(), kind)
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
+
+    def record_steps(self, step: int, mirrored_step: int | None) -> None:
+        with self._changed:
+            self._session.record_steps(step, mirrored_step)
 
     def finished(self, *, is_final: bool = False) -> None:
         """Report that this node's workers succeeded.
@@ -335,6 +340,7 @@ class LighthouseRendezvous:
             options.limits,
             options.keep_alive_s,
             options.replica,
+            options.has_default_keep_alive,
         )
 
     def _rejoin_if_evicted(self) -> None:

@@ -91,6 +91,10 @@ class NodeSession:
     def workers_failed(self, text: str, now: float, kind: CancelKind = CancelKind.WORKER_FAILED) -> None:
         self._change(now, failure=text or "no reason given", failure_kind=kind)
 
+    def record_steps(self, step: int, mirrored_step: int | None) -> None:
+        """The next periodic report carries these."""
+        self._report = self._report._replace(step=step, mirrored_step=mirrored_step)
+
     def finished(self, finish: Finish, now: float) -> None:
         self._change(now, finish=finish)
 

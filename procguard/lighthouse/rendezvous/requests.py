@@ -16,12 +16,13 @@ from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.leases import EVICTION_RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
-from procguard.lighthouse.members import Job, Slot
+from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s
+from procguard.lighthouse.rendezvous.replacement import mirrored_step, replaceable_node
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
-from procguard.wire.messages import Cause, Settings
+from procguard.wire.messages import Cause, CauseKind, Settings
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
     NodeOffer,
@@ -133,7 +134,11 @@ class RendezvousRequests:
         views = {}
         for job_id, run in self.runs.items():
             nodes = run.round.nodes if run.round else ()
-            views[job_id] = RunView(run.status(self._ids.epoch), tuple([node.name for node in nodes]))
+            names, step = (
+                tuple([node.name for node in nodes]),
+                max([0, *(each.step for each in run.nodes.values())]),
+            )
+            views[job_id] = RunView(run.status(self._ids.epoch), names, step, mirrored_step(run))
         return views
 
     # --- decisions
@@ -147,6 +152,13 @@ class RendezvousRequests:
         """Timer callback: treat a worker failure as genuine, since no lost node was found to explain it."""
         run.is_failure_confirmed = True
         self._members.mark_changed(run.job_id)
+
+    def evict_replaceable_nodes(self, now: float) -> None:
+        for job_id in sorted(self.runs.keys() & self._members.jobs.keys()):
+            slots, timeout_s = _slots(self._members.jobs[job_id]), self._settings.heartbeat_timeout_s
+            if (slot := replaceable_node(self.runs[job_id], slots, timeout_s, now)) is not None:
+                cause = Cause(CauseKind.HEARTBEAT_TIMEOUT, text=f"none for {now - slot.heartbeat_at:.3f} s")
+                self._members.end_rank(slot, Trigger.LEASE_EXPIRED, cause, now)
 
     def should_postpone_eviction(self, slot: Slot, now: float) -> bool:
         """Return whether to postpone the eviction of a silent node.

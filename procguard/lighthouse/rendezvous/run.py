@@ -46,7 +46,7 @@ class LiveNode(NamedTuple):
 
 
 class Node:
-    __slots__ = ("can_restart", "incarnation", "offer", "peer", "serial")
+    __slots__ = ("can_restart", "incarnation", "mirrored_step", "offer", "peer", "serial", "step")
 
     def __init__(self, incarnation: Incarnation) -> None:
         self.incarnation = incarnation
@@ -58,6 +58,8 @@ class Node:
         """False once the node's torchrun agent is in its exit barrier, where it cannot restart workers."""
         self.offer: NodeOffer | None = None
         """The node's request to join the next round."""
+        self.step = 0
+        self.mirrored_step: int | None = None
 
 
 class Run:
@@ -115,6 +117,7 @@ class Run:
             if rejection is not None:
                 return rejection
         node.peer, node.serial = peer, report.serial
+        node.step, node.mirrored_step = report.step, report.mirrored_step
         if report.claim is not None:
             self._restore_round(report.claim)
         self.nodes[name] = node

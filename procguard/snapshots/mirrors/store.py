@@ -46,6 +46,13 @@ class MirrorStore:
         self._lock = threading.Lock()
         self._by_rank: dict[int, _RankMirrors] = {}
         self._expected: Collection[int] = ()
+        self._steps: dict[int, int] = {}
+
+    @property
+    def step(self) -> int | None:
+        """The newest step that all expected ranks have sent since ``expect``, or None."""
+        steps = self._steps.copy()
+        return min(steps.values()) if steps and steps.keys() == set(self._expected) else None
 
     @property
     def slots(self) -> list[Slot]:
@@ -61,6 +68,7 @@ class MirrorStore:
                 with mirrors.lock:
                     for slot in mirrors.slots if rank not in ranks or not keep else ():
                         slot.release()
+            self._steps = {}
 
     def close(self) -> None:
         self.expect(())
@@ -116,6 +124,7 @@ class MirrorStore:
         if not fits or (part.snapshot, part.rank) != (offer.snapshot, rank):
             return Reply("the index does not describe the copy")
         slot.seal(index, end)
+        self._steps[rank] = part.step
         return Reply()
 
     def _spare_bytes(self) -> int:
