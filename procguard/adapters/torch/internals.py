@@ -16,7 +16,7 @@ import traceback
 import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache
 from itertools import filterfalse, repeat
@@ -238,3 +238,15 @@ def _statements_at(file: str, line: int) -> list[ast.stmt]:
                 elif not found or found[0].lineno != line:
                     found.insert(0, node)
     return found
+
+
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Keep short-lived objects for thousands of tensors from triggering a full collection."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()

@@ -14,13 +14,12 @@ All ranks of a replica make the same calls. A typical step is::
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -61,18 +60,6 @@ SLOW_BUFFER_BYTES = 256 << 20
 """Allocating and pinning a larger buffer is declared as a pause."""
 
 _log = logging.getLogger(__name__)
-
-
-@contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """A snapshot creates short-lived objects for each tensor. Thousands would trigger a full collection."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class _SnapshotHandle(NamedTuple):
@@ -467,7 +454,7 @@ class Snapshotter:
         part = replace(part, job=self._job, keep_every=self._options.keep_every or 0, sources=sources)
         return part, capture.sources, end
 
-    @_without_garbage_collection()
+    @internals.without_garbage_collection()
     def _begin_snapshot(
         self, step: int, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
     ) -> bool:
