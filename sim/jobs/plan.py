@@ -70,9 +70,11 @@ class HostKind(Enum):
     SHRINK_BY_KILL = "kill a launcher of a complete replica"
     PREEMPT = "send SIGTERM to the holder's launcher"
     PREEMPT_OTHER = "send SIGTERM to the launcher of another node that trains"
+    FULL_STORAGE = "fill up storage"
+    COPY = "start a launcher on a copy of the directory"
 
 
-STORAGE_KINDS = (HostKind.SLOW_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE)
+STORAGE_KINDS = (HostKind.SLOW_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE, HostKind.FULL_STORAGE)
 SHRINK_KINDS = (HostKind.SHRINK, HostKind.SHRINK_BY_KILL)
 """The node is never replaced. Only ``shrinking_plan_of`` draws these."""
 SHRINKING_LAYOUTS = {(2, 4): 6, (3, 6): 1, (2, 6): 1}
@@ -82,6 +84,7 @@ HOSTED_LAYOUTS = {(2, 2): 6, (3, 3): 4, (1, 2): 1, (2, 4): 1}
 HOST_WEIGHTS = {each: 2 for each in HostKind if each not in SHRINK_KINDS}
 HOST_WEIGHTS |= {HostKind.LOSE: 5, HostKind.CUT_WITH_STORAGE: 4}
 HOST_WEIGHTS |= {HostKind.PREEMPT: 0, HostKind.PREEMPT_OTHER: 0}  # random jobs may have no node to spare
+HOST_WEIGHTS |= {HostKind.FULL_STORAGE: 0, HostKind.COPY: 0}  # ``overlapping_plan_of`` draws these
 HOST_LENGTHS_S = {(0.2, 8.0): 25, (8.0, 14.0): 35, (14.0, 28.0): 35, (28.0, 75.0): 5}
 """Many faults end at about the time of a takeover."""
 
@@ -223,6 +226,31 @@ def shrinking_plan_of(seed: int) -> JobPlan:
         shares_launch_id=True,
         launches_again=False,
         script=plan.script._replace(steps=step + 24, stops_early_at=0, start_s=0.5),
+        faults=tuple(faults),
+        start=Start.DIRECTORY,
+        spares=spares,
+    )
+
+
+def overlapping_plan_of(seed: int) -> JobPlan:
+    """Return a job in which a node's loss or preemption and another fault begin within two seconds."""
+    plan, random = fixed_plan_of(seed), Random(f"overlapping {seed}")
+    departures = [HostKind.LOSE, HostKind.SHRINK, HostKind.PREEMPT, HostKind.PREEMPT_OTHER]
+    kinds = random.choice(departures), random.choice([*departures, *STORAGE_KINDS, HostKind.COPY])
+    (nodes, spares), step = random.choice([(2, 1), (3, 0), (3, 1)]), random.randint(14, 18)
+    faults = [
+        Fault(kind, step, random.uniform(0.0, 2.0), random.uniform(5.0, 40.0), random.getrandbits(32))
+        for kind in kinds
+    ]
+    return replace(
+        plan,
+        replicas=nodes,
+        nodes=nodes,
+        workers=1,
+        is_embedded=True,
+        shares_launch_id=True,
+        launches_again=False,
+        script=Script(step + 20, save_every=3, stop_scope="group", stopped_exit_code=143),
         faults=tuple(faults),
         start=Start.DIRECTORY,
         spares=spares,

@@ -11,7 +11,9 @@ from random import Random
 from typing import cast
 
 from procguard.lighthouse.events import Effect, Event, Log
+from sim.fleet import Result
 from sim.jobs.cluster import Cluster
+from sim.jobs.hosted.copies import CopyLauncher
 from sim.jobs.hosted.invariants import HostedInvariants
 from sim.jobs.hosted.launcher import HostedLauncher
 from sim.jobs.hosted.site import Site
@@ -34,7 +36,15 @@ class HostedCluster(Cluster):
 
     def __init__(self, plan: JobPlan, trace: Callable[[str], None] | None = None) -> None:
         super().__init__(plan, trace)
-        self.site = Site(plan.nodes + plan.spares, self.clock, self.network.random, self._path)
+        nodes = plan.nodes + plan.spares + sum(each.kind is HostKind.COPY for each in plan.faults)
+        self.site = Site(nodes, self.clock, self.network.random, self._path)
+        self._copies: list[CopyLauncher] = []
+
+    def run(self) -> Result:
+        result = super().run()
+        for each in self._copies:
+            each.os_process.die()
+        return result
 
     def _start_lighthouse(self, owner: HostedLauncher, after_epoch: int) -> None:
         host, settings = owner.host, owner.settings
@@ -71,6 +81,10 @@ class HostedCluster(Cluster):
         if kind in SHRINK_KINDS:
             self._shrink(fault, cast("Sequence[HostedLauncher]", launchers), random)
             return
+        if kind is HostKind.COPY:
+            node = len(self._paths) + len(self._copies)
+            self._copies.append(CopyLauncher(cast("HostedLauncher", launchers[0]), node, self._path()))
+            return
         self.invariants.fault_begins(fault)
         if isinstance(kind, Kind):
             super()._apply(fault, launchers, random)
@@ -81,13 +95,15 @@ class HostedCluster(Cluster):
             self._kill(fault._replace(kind=_AS_GENERAL_KIND[kind], length_s=length_s), [holder])
         elif kind in (HostKind.PREEMPT, HostKind.PREEMPT_OTHER):
             others = [each for each in launchers if each.agents and each is not holder]
-            victim = holder if kind is HostKind.PREEMPT else random.choice(others)
+            victim = holder if kind is HostKind.PREEMPT else random.choice(others or [holder])
             self.invariants.terminated_by_fault(self._processes([victim]))
             victim.receive_signal(signal.SIGTERM)
         elif kind is HostKind.FREEZE:
             self._pause(fault._replace(kind=Kind.PAUSE_NODE), self._processes([holder]), by_signal=False)
         elif kind is HostKind.FREEZE_LAUNCHER:
             self._pause(fault, [holder], by_signal=True)
+        elif kind is HostKind.FULL_STORAGE:
+            self._disturb_storage(kind, launchers, fault.length_s)
         elif kind in STORAGE_KINDS:
             victims = random.choice([[holder], [holder], [random.choice(launchers)], launchers])
             self._disturb_storage(kind, victims, fault.length_s)
@@ -146,5 +162,7 @@ class HostedCluster(Cluster):
                 mount.slow_until = max(mount.slow_until, until)
             elif kind is HostKind.HUNG_STORAGE:
                 mount.hung_until = max(mount.hung_until, until)
+            elif kind is HostKind.FULL_STORAGE:
+                mount.full_until = max(mount.full_until, until)
             else:
                 mount.broken_until = max(mount.broken_until, until)

@@ -12,6 +12,8 @@ arrives after the job has exited begins a new one.
 ``one-seat``: a lighthouse never confirms a node rank to a launcher after it has given that rank to another,
 and two launchers that a lighthouse has answered for some seconds do not run the same node rank.
 
+``own-job``: a launcher on a copy of the directory only visits the job's lighthouse, and starts another job.
+
 ``storage-alone``: while only storage has faults, no lighthouse retires or moves, and no worker restarts.
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
@@ -41,8 +43,8 @@ from procguard.lighthouse.events import BatchEnded, Effect, Event, MessageReceiv
 from procguard.lighthouse.outcome.record import has_succeeded
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation, Quorum, QuorumFormed
-from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest
-from sim.jobs.hosted.launcher import HostedLauncher
+from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest, Presence
+from sim.jobs.hosted.launcher import DIRECTORY, HostedLauncher
 from sim.jobs.invariants import JobInvariants
 from sim.jobs.launcher import Launcher, Process
 from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind, Start
@@ -226,6 +228,8 @@ class HostedInvariants(JobInvariants):
 
     def _answers(self, core: WatchedCore, request: NodeListRequest, answer: NodeListAnswer) -> None:
         now, token = self._clock.now, request.token
+        if request.presence is not Presence.VISITING and request.directory not in ("", DIRECTORY):
+            self._report("own-job", f"{token} joins the job from {request.directory}")
         if answer.is_retired or core is not self._cluster.lighthouse.core or request.silent_s > 1.0:
             return
         if request.can_succeed:

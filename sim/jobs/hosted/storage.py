@@ -13,6 +13,7 @@ from random import Random
 from unittest.mock import patch
 
 from procguard.lighthouse import lease
+from procguard.snapshots.storage.local import LocalStorage
 from sim.jobs.system import current_task
 
 ERROR_SHARE = 0.7
@@ -25,8 +26,14 @@ class Mount:
 
     def __init__(self, files: dict[str, bytes], random: Random) -> None:
         self.files, self._random = files, random
-        self.slow_until = self.hung_until = self.broken_until = 0.0
+        self.slow_until = self.hung_until = self.broken_until = self.full_until = 0.0
+        self.inode = 1
+        self.links: dict[str, list[str]] = {}
+        """The other names of each reserved file."""
         self._latency_s = random.choice([0.001, 0.01, 0.08])
+
+    def switch_to_copy(self) -> None:
+        self.files, self.inode = dict(self.files), self.inode + 1
 
     def call(self) -> dict[str, bytes]:
         """Block for the duration of a system call, and return the files."""
@@ -40,14 +47,14 @@ class Mount:
         return self.files
 
 
-class SharedStorage:
+class SharedStorage(LocalStorage):
     """The methods of ``Storage`` that the lease uses, with the system calls of ``LocalStorage``."""
 
     def __init__(self, mount: Mount) -> None:
         self._mount = mount
 
     def identity(self, directory: str) -> int:
-        return 1
+        return self._mount.inode
 
     def delete(self, name: str) -> None:
         self._mount.call().pop(os.path.basename(name), None)
@@ -66,11 +73,27 @@ class SharedStorage:
             return False
         files[name] = b""
         try:
+            if current_task().os_process.clock.now < self._mount.full_until:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             if name in self._mount.call():
                 files[name] = content
         except OSError:
             self.delete(name)
             raise
+        return True
+
+    def create_in(self, reserve: str, name: str, content: bytes) -> bool:
+        """Assumes that the launcher made its reserve before the file system filled up."""
+        name, files, links = (
+            os.path.basename(name),
+            self._mount.call(),
+            self._mount.links.setdefault(reserve, []),
+        )
+        files.update({each: content for each in links if each in files})
+        if name in self._mount.call():
+            return False
+        files[name] = content
+        links.append(name)
         return True
 
 
