@@ -19,9 +19,17 @@ from nemesis.bucket import schedule as bucket
 from nemesis.faults import FAULTS
 from nemesis.layout import LAYOUTS, Layout
 from nemesis.node_loss.schedule import SCENARIOS, make_node_plan
+from nemesis.overlap import schedule as overlap
 from nemesis.plan import Feature, Plan, Settings
 from nemesis.runner import run_plans
 from nemesis.schedule import BLOCK, CHECKPOINT_SEEDS, make_checkpoint_plan, make_plan
+
+NODE_MODES = {
+    "nodes": (make_node_plan, len(SCENARIOS)),
+    "bucket": (bucket.make_bucket_plan, len(bucket.SCENARIOS)),
+    "overlap": (overlap.make_overlap_plan, len(overlap.SCENARIOS)),
+}
+"""By option: the function that plans a seed, and the default number of seeds."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -37,6 +45,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--nodes", action="store_true", help=f"lose whole nodes ({len(SCENARIOS)} seeds by default)")
     add("--bucket", action="store_true", help=f"save to MinIO ({len(bucket.SCENARIOS)} seeds by default)")
+    add(
+        "--overlap",
+        action="store_true",
+        help=f"start two faults within two seconds ({len(overlap.SCENARIOS)} seeds by default)",
+    )
     add("--report", action="store_true", help="compare the report's lost time with the commit times")
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
@@ -66,9 +79,10 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
     )
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
-    if options.nodes and options.bucket:
-        raise ValueError("--bucket also loses nodes. Remove --nodes.")
-    if options.nodes or options.bucket:
+    modes = [name for name in NODE_MODES if getattr(options, name)]
+    if len(modes) > 1:
+        raise ValueError(f"--{modes[1]} also loses nodes. Remove --{modes[0]}.")
+    if modes:
         if (
             names is not None
             or layout is not None
@@ -76,14 +90,11 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
             or options.script != Settings().script
         ):
             raise ValueError(
-                f"Only the seed defines a --{'bucket' if options.bucket else 'nodes'} run. Remove --faults, "
+                f"Only the seed defines a --{modes[0]} run. Remove --faults, "
                 "--layout, --script and --checkpoints."
             )
-        if options.bucket:
-            chosen = options.seed or range(1, 1 + (options.seeds or len(bucket.SCENARIOS)))
-            return [bucket.make_bucket_plan(seed, settings) for seed in chosen]
-        chosen = options.seed or range(1, 1 + (options.seeds or len(SCENARIOS)))
-        return [make_node_plan(seed, settings) for seed in chosen]
+        plan_of, count = NODE_MODES[modes[0]]
+        return [plan_of(seed, settings) for seed in options.seed or range(1, 1 + (options.seeds or count))]
     if options.checkpoints:
         if names is not None:
             raise ValueError("--checkpoints selects its own faults. Remove --faults.")
@@ -96,7 +107,7 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
 def _check_machine(plans: list[Plan]) -> None:
     if importlib.util.find_spec("torch") is None:
         raise ValueError("PyTorch is not installed. Run: pip install -e '.[torch]'")
-    if Feature.BUCKET in plans[0].features:
+    if any(Feature.BUCKET in plan.features for plan in plans):
         if importlib.util.find_spec("obstore") is None:
             raise ValueError("obstore is not installed. Run: pip install -e '.[bucket]'")
         if problem := minio.missing():
@@ -106,7 +117,7 @@ def _check_machine(plans: list[Plan]) -> None:
             network.check_support()
         except network.NetworkError as error:
             fix = (
-                "omit --nodes and --bucket"
+                "omit --nodes, --bucket and --overlap"
                 if Feature.NODE_LOSS in plans[0].features
                 else "pass a layout such as --layout 2x2"
             )

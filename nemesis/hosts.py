@@ -15,6 +15,8 @@ from enum import Enum
 from pathlib import Path
 from uuid import uuid4
 
+import psutil
+
 from nemesis.network import Network, address
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -118,6 +120,12 @@ class Hosts:
         self._lost.add(host)
         self._commands[host].kill()
         self._commands[host].wait()
+
+    def terminate(self, host: int) -> None:
+        """Send SIGTERM to a host's command."""
+        (shell,) = psutil.Process(self._commands[host].pid).children()
+        # The shell also adopts the host's orphans, which are younger.
+        min(shell.children(), key=psutil.Process.create_time).terminate()
 
     def close(self) -> None:
         """Kill all processes and delete the namespaces."""

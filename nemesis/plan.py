@@ -31,6 +31,10 @@ class Feature(Enum):
     """Like ``DEBIAN_NAMES``, and the other nodes' names do not resolve."""
     NODE_LOSS = "node loss"
     """Runs on ``Hosts``. The faults are those of ``node_loss.schedule``."""
+    OVERLAP = "overlap"
+    """The faults are those of ``overlap.schedule``."""
+    SPARE = "spare"
+    """An extra node waits when the faults begin."""
     LOADER_WORKER = "loader worker"
     STOP_SIGNALS = "stop signals"
 

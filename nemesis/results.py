@@ -59,10 +59,9 @@ def command_for(plan: Plan) -> str:
     words = [f"--seed={plan.seed}", f"--layout={plan.layout}", f"--faults={','.join(plan.faults)}"]
     settings, defaults = plan.settings, Settings()
     if Feature.NODE_LOSS in plan.features:
-        words, defaults = (
-            ["--bucket" if Feature.BUCKET in plan.features else "--nodes", words[0]],
-            Settings(settings.script),
-        )
+        mode = "--bucket" if Feature.BUCKET in plan.features else "--nodes"
+        words = ["--overlap" if Feature.OVERLAP in plan.features else mode, words[0]]
+        defaults = Settings(settings.script)
     options = {
         "script": (settings.script, defaults.script),
         "run-args": (shlex.join(settings.run_args), ""),

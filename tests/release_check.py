@@ -55,6 +55,7 @@ def commands(seed, budget_s, pytest_arguments, elapsed_s):
         return "nemesis", *options, "--seed", *map(str, generator.sample(NEMESIS_SEEDS, 2))
 
     yield nemesis("--checkpoints")
+    yield nemesis("--overlap")
     yield nemesis()
     while elapsed_s() < NEMESIS_UNTIL * budget_s:
         yield nemesis()

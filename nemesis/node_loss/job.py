@@ -42,6 +42,7 @@ class NodeJob(ObservedJob):
         self._checkpoint_dir = str(directory.checkpoints)
         self._unused = iter(range(count))
         self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._signaled: set[int] = set()
         self._training: dict[int, set[int]] = {}
         """The replicas that trained on each node when the job last recovered."""
 
@@ -49,7 +50,10 @@ class NodeJob(ObservedJob):
         """Return the nodes whose launchers are running, and record the exits of the others."""
         for node, launcher in list(self._running.items()):
             if (code := launcher.poll()) is not None:
-                self.record.exits.append(Exit(node, code, time.monotonic()))
+                was_signaled = node in self._signaled
+                self.record.exits.append(
+                    Exit(node, code, time.monotonic(), "stopped" if was_signaled else None)
+                )
                 self.log(f"{host_name(node)} exited with {code}")
                 del self._running[node]
         return list(self._running)

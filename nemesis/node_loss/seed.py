@@ -13,7 +13,14 @@ from nemesis.bucket.job import BucketJob
 from nemesis.directory import Directory, publish
 from nemesis.node_loss.job import NodeJob
 from nemesis.observed_job import Abandoned
+from nemesis.overlap.job import DiskJob, OutageJob
 from nemesis.plan import Feature
+
+
+def _job_class(features: frozenset[Feature]) -> type[NodeJob]:
+    if Feature.OVERLAP in features:
+        return OutageJob if Feature.BUCKET in features else DiskJob
+    return BucketJob if Feature.BUCKET in features else NodeJob
 
 
 def _run(job: NodeJob) -> None:
@@ -35,7 +42,7 @@ def main(directory: Directory) -> None:
     processes.adopt_orphans()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with ExitStack() as stack:
-        job = (BucketJob if Feature.BUCKET in directory.read_plan().features else NodeJob)(directory, stack)
+        job = _job_class(directory.read_plan().features)(directory, stack)
         try:
             _run(job)
         except Abandoned as error:
