@@ -104,6 +104,13 @@ _holder_is_cut_off = partial(_outlasts_takeover, plan.HostKind.CUT_WITH_STORAGE)
 _storage_hangs = partial(_outlasts_takeover, plan.HostKind.HUNG_STORAGE, 5.0)
 
 
+def _directory_is_copied() -> list[Violation]:
+    faults = (plan.Fault(plan.HostKind.COPY, step=2),)
+    return run_job(
+        plan.JobPlan(1, nodes=2, is_embedded=True, start=plan.Start.DIRECTORY, faults=faults)
+    ).violations
+
+
 def _one_hangs() -> list[Violation]:
     return run(one_hangs()).violations
 
@@ -753,6 +760,13 @@ MUTANTS = (
         "",
         _storage_hangs,
     ),
+    Mutant(
+        "a launcher joins the job that a copy of the directory names",
+        "agent.discovery.hosting:Hosting.stored",
+        "has_advanced or was_empty",
+        "True",
+        _directory_is_copied,
+    ),
 )
 
 
@@ -815,6 +829,7 @@ def run_mutant(name: str) -> Caught:
             partial(_holder_is_cut_off, 0.0),
             partial(_holder_is_cut_off, 45.0),
             _storage_hangs,
+            _directory_is_copied,
         ]
     elif mutant.scenario is not None:
         scenarios = [mutant.scenario]

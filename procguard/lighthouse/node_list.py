@@ -16,9 +16,9 @@ from math import inf
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import drop_oldest
-from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
+from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S, MAIN_SILENCE_S
 from procguard.lighthouse.outcome.launches import Launches
-from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
+from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX, deciders, has_succeeded
 from procguard.lighthouse.regrouping import RankState, moves
 from procguard.lighthouse.rendezvous.run import Run
 from procguard.wire.messages import Incarnation, clipped
@@ -36,6 +36,10 @@ DOUBT_S = 10.0
 """How long a launcher with another command than the owner's waits for signs that it is of another job."""
 REGROUP_S = 1.0
 """The interval between attempts to regroup, each of which visits all launchers."""
+SAVER_SILENCE_S = MAIN_SILENCE_S - 10.0
+"""A silent node may still be saving the model, so a spare replaces it only just before the job would fail."""
+FIRST_REPLICA = "0"
+"""The only replica that has the main process if it restarts after training."""
 OTHER_JOB = "another job, with another command, uses this address and port"
 _PREDECESSOR = ""
 """The token that stands for all launchers that only an earlier lighthouse has known."""
@@ -193,6 +197,8 @@ class NodeList:
             problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
         elif launcher.rank is None and request.node_count and not self._outcome(request.job_id, now):
             self._assign_spare(launcher, request, now)
+        elif launcher.rank is None and request.node_count:
+            self._assign_to_save(launcher, request, now)
         if now >= max(self._regroup_at, self._claims_until):
             self._regroup_at = now + REGROUP_S
             self._regroup(request.job_id, min(request.node_count, GROUPS_KEPT_MAX), now)
@@ -225,6 +231,27 @@ class NodeList:
                     self._assign(launcher, rank, None, was_spare=True)
                 return
 
+    def _assign_to_save(self, launcher: _Launcher, request: NodeListRequest, now: float) -> None:
+        """Replace a node that was lost after training, so that its replica saves the model again."""
+        launch = self._launches.latest.get(request.job_id)
+        if launch is None or now < self._claims_until or now - launcher.heard_at >= SILENT_S:
+            return
+        finishers = launch.current_record().finishers
+        if not finishers or has_succeeded(finishers) or any(each.live for each in launch.members.values()):
+            return
+        if not all(each.is_main and each.group == FIRST_REPLICA for each in deciders(finishers)):
+            return
+        span = min(request.node_count, GROUPS_KEPT_MAX) // max(1, launch.record.replicas)
+        for rank in range(max(1, span)):
+            if self._silent_s(rank, now) >= SAVER_SILENCE_S and rank not in launcher.barred:
+                launch.record.restarted(FIRST_REPLICA)  # so that its rendezvous stops waiting for the node
+                self._assign(launcher, rank, None)
+                return
+
+    def _silent_s(self, rank: int, now: float) -> float:
+        launcher = self._by_rank.get(rank)
+        return now - (launcher.heard_at if launcher else self._left_at.get(rank, self._began_at))
+
     def _regroup(self, job_id: str, node_count: int, now: float) -> None:
         """Move the idle nodes of incomplete replicas, if they can complete one and no spare is about to."""
         launch = self._launches.latest.get(job_id)
@@ -252,7 +279,7 @@ class NodeList:
         if self._is_training(job_id, rank):
             return RankState.UNAVAILABLE
         # Also wait after a node has left: a replacement may be starting, or the whole job may be stopping.
-        silent_s = now - (launcher.heard_at if launcher else self._left_at.get(rank, self._began_at))
+        silent_s = self._silent_s(rank, now)
         if silent_s >= LAUNCHER_SILENCE_S:
             return RankState.BARRED if rank in barred else RankState.VACANT
         # A launcher whose replica was drained or has failed may remain, to host the lighthouse.
@@ -319,6 +346,8 @@ class NodeList:
                 if now - each.heard_at < LAUNCHER_SILENCE_S
             }
             ranked = sum(each.rank is not None for each in alive.values())
+            if now < self._claims_until:
+                ranked = max(ranked, 1)  # or a spare would conclude that all other nodes have exited
             has_successor = any(each.can_succeed for token, each in alive.items() if token != self._owner)
             self._counted_at, self._counts = now, (len(alive), ranked, has_successor)
         return self._counts

@@ -7,8 +7,9 @@ from itertools import pairwise
 
 import pytest
 
+from procguard.lighthouse.outcome.launch import MAIN_SILENCE_S
 from sim.jobs.hosted.invariants import HostedInvariants, Limitation
-from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, plan_of
+from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, overlapping_plan_of, plan_of
 from sim.jobs.run import run_job
 
 
@@ -21,7 +22,7 @@ def trace_of(start, *faults, seed=1, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 452, 481])
+@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 214, 234, 452, 481])
 def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     plan = plan_of(seed)
     result = run_job(plan)
@@ -51,7 +52,7 @@ def limitation(reason):
         pytest.param(
             Start.DIRECTORY,
             marks=limitation(
-                "The holder trains alone until its peers join, with the only copy of the state."
+                "With min_replica_size=1, the first replica trains alone until its peers have joined."
             ),
         ),
     ],
@@ -65,11 +66,17 @@ def test_no_step_is_lost_if_the_holder_is_lost_early_and_its_successor_soon_afte
 
 
 @pytest.mark.slow
+def test_no_step_is_lost_with_the_holder_if_it_must_wait_for_a_peer():
+    trace = trace_of(Start.DIRECTORY, Fault(HostKind.LOSE, 6), seed=28, replicas=3, nodes=3, min_replicas=2)
+    assert trace.count("EXITS with 0") == 2 and "went back" not in trace
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "step",
     [
         pytest.param(
-            20, marks=limitation("A storage outage pauses training for a minute after a node's loss.")
+            20, marks=limitation("For a minute, a lost node may only be cut off, and able to take the lease.")
         ),
         pytest.param(160, marks=pytest.mark.chaos),
     ],
@@ -82,6 +89,7 @@ def test_training_continues_through_a_storage_outage_after_a_spare_has_replaced_
     outage = trace.partition("FAULT make storage return errors")[2]
     commits_at = [float(at) for at in re.findall(r"([\d.]+) .*: commits step", outage)]
     if (pause_s := max(later - earlier for earlier, later in pairwise(commits_at))) > 5.0:
+        assert "The lighthouse has paused" in outage
         pytest.fail(f"training paused for {pause_s:.0f} s")
 
 
@@ -92,8 +100,6 @@ def test_a_launcher_that_starts_during_a_storage_outage_retries_and_joins():
 
 
 PLANS_OF_LIMITATIONS = {
-    Limitation.NODE_LOST_AFTER_TRAINING: plan_of(214),
-    Limitation.UNRECORDED_SUCCESS: plan_of(234),
     Limitation.SPARE_REPLACES_ONLY_COPY: JobPlan(
         1,
         nodes=2,
@@ -147,13 +153,53 @@ def test_stopping_the_whole_job_also_ends_its_spare(kind):
     assert re.findall(r"EXITS with (\d+)", trace) == ["143"] * 3
 
 
+SAVES_SLOWLY = Script(steps=14, save_every=3, exit_s=30.0)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "codes"), [(HostKind.LOSE, ["1"] * 2), (HostKind.FREEZE, ["0"] * 3)])
-def test_the_other_node_and_the_spare_wait_for_the_result_of_the_main_process(kind, codes):
-    """The holder has the main process, and is hit while that saves the model."""
-    fault = Fault(kind, step=8, delay_s=3.0, length_s=40.0)
-    trace = trace_of(Start.DIRECTORY, fault, spares=1, script=Script(steps=8, exit_s=30.0))
-    assert re.findall(r"EXITS with (\d+)", trace) == codes
+def test_the_other_node_and_the_spare_wait_for_a_main_process_that_is_frozen_while_it_saves():
+    trace = trace_of(Start.DIRECTORY, Fault(HostKind.FREEZE, 14, 3.0, 40.0), spares=1, script=SAVES_SLOWLY)
+    assert (trace.count("starts as"), trace.count("EXITS with 0")) == (2, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "kind"), [(2, HostKind.LOSE), (1, HostKind.LOSE), (1, HostKind.SHRINK)])
+def test_a_spare_saves_the_model_if_the_main_replica_loses_a_node_after_training(replicas, kind):
+    trace = trace_of(Start.DIRECTORY, Fault(kind, 14, 3.0), replicas=replicas, spares=1, script=SAVES_SLOWLY)
+    assert (trace.count(": is node "), trace.count("EXITS with 0")) == (3, 2)
+    assert "commits step" not in trace.partition("FAULT")[2]
+
+
+@pytest.mark.slow
+def test_without_a_spare_the_job_fails_with_its_main_process_and_says_how_to_get_the_model():
+    trace = trace_of(Start.ADDRESS, Fault(HostKind.LOSE, 14, 3.0), script=SAVES_SLOWLY)
+    assert re.findall(r"EXITS with (\d+)", trace) == ["1"] and "Run the command again" in trace
+
+
+@pytest.mark.slow
+def test_a_job_whose_storage_never_records_its_success_still_exits_with_0():
+    trace = trace_of(Start.DIRECTORY, Fault(HostKind.HUNG_STORAGE, 8, length_s=500.0, target=1))
+    exits_at = [float(at) for at in re.findall(r"([\d.]+) .*EXITS with 0", trace)]
+    assert len(exits_at) == 2 and MAIN_SILENCE_S < min(exits_at) <= max(exits_at) < 2 * MAIN_SILENCE_S
+
+
+@pytest.mark.slow
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("seed", range(1, 41))
+def test_a_random_job_with_two_faults_within_two_seconds_violates_no_invariant(seed):
+    result = run_job(overlapping_plan_of(seed))
+    assert result.violations == [] and result.commits
+
+
+def test_a_node_takes_over_while_the_directory_is_full():
+    trace = trace_of(Start.DIRECTORY, Fault(HostKind.FULL_STORAGE, 4, length_s=1e4), Fault(HostKind.LOSE, 10))
+    assert (trace.count("Took over"), trace.count("EXITS with 0")) == (1, 1)
+
+
+def test_a_launcher_on_a_copy_of_the_directory_does_not_replace_a_lost_node():
+    faults = Fault(HostKind.COPY, 4), Fault(HostKind.SHRINK_BY_KILL, 4)
+    trace = trace_of(Start.DIRECTORY, *faults, script=Script(steps=40))
+    assert (trace.count("starts a job of its own"), trace.count(": is node ")) == (1, 2)
 
 
 def test_a_spare_takes_the_rank_of_a_lost_holder():

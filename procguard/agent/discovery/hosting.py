@@ -121,6 +121,10 @@ class Log:
 Effect = Send | AccessLease | StartLighthouse | Log
 
 
+def _is_success(outcome: OutcomeView | None) -> bool:
+    return outcome is not None and has_succeeded(outcome.departures)
+
+
 class Hosting:
     """The state machine. Feed it events, and call ``step`` at least every ``interval_s``.
 
@@ -181,6 +185,14 @@ class Hosting:
     def is_holder(self) -> bool:
         record = self._record
         return record is not None and record.holder == self._settings.token and not record.is_released
+
+    @property
+    def awaits_recorded_success(self) -> bool:
+        """Whether the job has a lease that other nodes rely on, and that does not show a success yet."""
+        record = self._record
+        if record is None or self._settings.is_alone or not (self._has_seen_holder and self._is_ours(record)):
+            return False
+        return not _is_success(record.outcome)
 
     def has_job_exited(self, now: float) -> bool:
         """Return whether the job has ended, and the launchers that trained have exited."""
@@ -287,12 +299,17 @@ class Hosting:
                     self._describe(where, record.launch), record.outcome, now, is_urgent=is_settled
                 )
         elif record.is_released:
-            is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
-            if self.has_joined and (self._has_seen_holder or is_followed):
-                self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
+            self._inherit(record, now, has_advanced=has_advanced)
         elif has_advanced or not self.job:
             self._may_join |= has_advanced or was_empty
             self._follow(record, now)
+
+    def _inherit(self, record: LeaseRecord, now: float, *, has_advanced: bool) -> None:
+        is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
+        if self.has_joined and (self._has_seen_holder or is_followed):
+            self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
+            if has_advanced and _is_success(record.outcome):
+                self._contend_at = now + RENEW_S  # a node that only awaited this record needs no lighthouse
 
     def _hold(self, record: LeaseRecord, before: LeaseRecord | None, began_at: float, now: float) -> None:
         is_alone, is_renewal = self._settings.is_alone, before is not None and before.holder == record.holder
@@ -307,7 +324,7 @@ class Hosting:
             self._needs_start |= before.outcome is None
             # The holder may have been lost before it told ``node.machine`` of the job's success.
             for outcome in (before.outcome, self.outcome) if self.has_joined else ():
-                if outcome is not None and has_succeeded(outcome.departures):
+                if _is_success(outcome):
                     self.inherited_outcome = outcome
         self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
         self._own_address, self._ask_at = parse_address(record.address), -inf
@@ -479,7 +496,7 @@ class Hosting:
         elif self._should_contend(now) and now >= self._contend_at:
             self._contend_at = now + RENEW_S
             yield self._begin_access(self._next_record(), RENEW_S, now)
-        elif now >= self._access_at + (READ_S if is_confirmed else 0.0):
+        elif now >= self._access_at + (READ_S if is_confirmed and not _is_success(self.outcome) else 0.0):
             yield self._begin_access(None, FAST_READ_S, now)
 
     def _begin_access(self, record: LeaseRecord | None, interval_s: float, now: float) -> AccessLease:

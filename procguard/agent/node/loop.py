@@ -130,6 +130,7 @@ class NodeLoop:
         """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank."""
         state = hosting.state
         self._machine.hosts_lighthouse = state.is_serving
+        self._machine.awaits_recorded_success = state.awaits_recorded_success
         self._machine.has_successor = self._plan.is_rank_assigned and bool(
             state.answer and state.answer.has_successor
         )

@@ -153,6 +153,9 @@ class NodeMachine:
         self.has_forwarded_signal = False
         """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
+        self.awaits_recorded_success = False
+        """See ``Hosting``."""
+        self._succeeded_at = inf
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
         self.forbids_restarts = False
@@ -374,9 +377,14 @@ class NodeMachine:
         """Whether to delay exiting until the lighthouse acknowledges this node's final report.
 
         Without that report, other nodes would not know that the job has ended, and would restart training.
+        A success must also be in the lease, because the lighthouse may be lost before all nodes have heard.
         """
         if self._plan.max_nodes == 1 or view is None or not view.is_final:
             return False
+        if view.outcome is JobOutcome.FINISHED and has_succeeded(view.departures):
+            self._succeeded_at = min(self._succeeded_at, now)
+            if self.awaits_recorded_success and now - self._succeeded_at < MAIN_SILENCE_S:
+                return True
         is_delivered = self._status is not None and self._status.serial == self._serial
         return not is_delivered and now - self._received_at < self._plan.quorum_timeout_s
 

@@ -6,7 +6,7 @@ from math import inf
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from procguard.lighthouse.incidents.feed import Feed
-from procguard.lighthouse.outcome.record import JobRecord
+from procguard.lighthouse.outcome.record import JobRecord, awaits_main
 from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import OutcomeView
 
@@ -159,19 +159,20 @@ class Launch(Generic[M]):
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
         """Return whether the job's result depends on an exit code that another node has yet to report."""
-        if self.record.lacks_only_main:
+        record = self.record
+        # The main process's node may not have reached this lighthouse yet.
+        is_restoring = self.restored_at is not None and now - self.restored_at < MAIN_SILENCE_S
+        if is_restoring and (record.lacks_only_main or awaits_main(self.view(now))):
+            return True
+        if record.lacks_only_main:
             heard_at = [
                 node.reported_at for rank, node in self.nodes.items() if rank != exclude_node and node.running
             ]
-            if (
-                self.restored_at is not None
-            ):  # the main process's node may not have reached this lighthouse yet
-                heard_at.append(self.restored_at)
             return now - max(heard_at, default=-inf) < MAIN_SILENCE_S
         return any(
             rank != exclude_node
             and now - node.reported_at < UNRESPONSIVE_GRACE_S
-            and any(map(self.record.awaits_exit_of, node.running))
+            and any(map(record.awaits_exit_of, node.running))
             for rank, node in self.nodes.items()
         )
 

@@ -18,7 +18,8 @@ and two launchers that a lighthouse has answered for some seconds do not run the
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
 with 0, including the spares, unless it was signaled. This requires a launcher that has seen the lease and
-outlives the holder.
+outlives the holder. If a fault destroys the main process's result, the job may instead fail, and must then
+say how to get the model.
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
 one of them has reached that successor. A node whose rank a spare has taken need not rejoin in place, but must
@@ -47,12 +48,11 @@ from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest, P
 from sim.jobs.hosted.launcher import DIRECTORY, HostedLauncher
 from sim.jobs.invariants import JobInvariants
 from sim.jobs.launcher import Launcher, Process
-from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind, Start
+from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind
 from sim.jobs.rank import Rank
 from sim.jobs.stage import Node
 from sim.lighthouse import Lighthouse, WatchedCore
 
-KILLS = (HostKind.REPLACE, HostKind.RESTART)
 SEAT_S = 3.0
 """The time in which a launcher that gets answers gives up a node rank that it has lost."""
 
@@ -63,12 +63,6 @@ class Limitation(Enum):
     Each has a strict expected failure in ``tests/sim/test_takeovers.py``. Remove it once that test passes.
     """
 
-    NODE_LOST_AFTER_TRAINING = auto()
-    """``takeover``: after the last step, the job fails if it loses the main process's node, or a node of a
-    replica that spans nodes. No other node repeats the work after training."""
-    UNRECORDED_SUCCESS = auto()
-    """``takeover``: a node that finishes while no lighthouse can write the lease leaves no record of that.
-    The others cannot tell its success from a crash, and exit with an error."""
     SPARE_REPLACES_ONLY_COPY = auto()
     """``last-copy``: a node that was cut off is stopped once a spare has its rank, even with the only copy of
     the state."""
@@ -81,6 +75,8 @@ class HostedInvariants(JobInvariants):
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
         self._has_exited = False
+        self._explained: set[Launcher] = set()
+        """The launchers that have said how to get the model."""
         self._killed: set[Process] = set()
         self._outage_began_at = inf
         self._began_at: dict[Lighthouse, float] = {}
@@ -105,11 +101,6 @@ class HostedInvariants(JobInvariants):
     def fault_begins(self, fault: Fault) -> None:
         self._has_only_storage_faults &= fault.kind in STORAGE_KINDS
         self._is_survivable &= isinstance(fault.kind, HostKind)
-        plan = self._cluster.plan
-        # Without a fixed address, a new node does not join a job that has completed training.
-        is_lost = fault.kind is HostKind.LOSE or (fault.kind in KILLS and plan.start is Start.DIRECTORY)
-        if Limitation.NODE_LOST_AFTER_TRAINING in self.tolerated:
-            self._is_survivable &= not (is_lost and self._is_ending and plan.nodes > plan.replicas)
 
     def terminated_by_fault(self, processes: Sequence[Process]) -> None:
         super().terminated_by_fault(processes)
@@ -221,6 +212,8 @@ class HostedInvariants(JobInvariants):
 
     def launcher_logged(self, launcher: Launcher, text: str) -> None:
         super().launcher_logged(launcher, text)
+        if "Run the command again" in text:
+            self._explained.add(launcher)
         if self._warned:
             self._owed_reports.clear()
 
@@ -267,19 +260,21 @@ class HostedInvariants(JobInvariants):
         self._has_exited |= launcher.lighthouse is self._cluster.lighthouse
         if not self._is_survivable or code == DONE or hosting is None or not hosting.state.has_joined:
             return
-        if launcher.was_signaled or (
-            self._is_main_lost() and Limitation.NODE_LOST_AFTER_TRAINING in self.tolerated
+        if (
+            self._informed
+            and self._cluster.plan.shares_launch_id
+            and all(each.launch_id != launcher.launch_id for each in self._informed)
         ):
-            return
-        is_unrecorded = self._main_succeeded_at < inf and not self._is_success_in_lease()
-        if not (is_unrecorded and Limitation.UNRECORDED_SUCCESS in self.tolerated):
+            return  # it arrived after the end, and began another job
+        if not launcher.was_signaled and not (self._is_result_lost() and launcher in self._explained):
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
 
-    def _is_main_lost(self) -> bool:
-        """Return whether a fault has killed the main process's launcher before it delivered a success."""
-        ranks = [rank for attempt in self._attempts.values() for rank in attempt.ranks if rank.has_completed]
-        mains = {rank.agent.launcher for rank in ranks if rank.is_main is not False}
-        return bool(ranks and self._killed) and mains <= self._killed and not self._was_delivered
+    def _is_result_lost(self) -> bool:
+        """Return whether a fault has killed a node of the main replica before its success was recorded."""
+        ended = [each for each in self._attempts.values() if any(rank.has_completed for rank in each.ranks)]
+        mains = [each for each in ended if each.is_main]
+        are_hit = all(any(rank.agent.launcher in self._killed for rank in each.ranks) for each in mains)
+        return bool(ended and self._killed) and are_hit and not self._is_success_in_lease()
 
     def _is_success_in_lease(self) -> bool:
         site = cast("HostedLauncher", self._started[0]).site

@@ -16,10 +16,12 @@ from procguard.agent.node.machine import (
     is_spare_released,
     presence_after,
     spare_exit_code,
+    unsaved_warning,
 )
 from procguard.errors import ProcGuardError, SignalException
 from procguard.exit_codes import SIGNAL_BASE, code_for
 from procguard.wire.node_list_messages import Presence
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from sim.clock import Alarm
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S
 from sim.jobs.hosted.hosting import HostingLoop, HostingNode
@@ -119,7 +121,7 @@ class HostedLauncher(Launcher, HostingNode):
         while True:
             if (rank := self._wait_for_rank(hosting)) is None:
                 assert hosting.state.outcome is not None
-                return spare_exit_code(hosting.state.outcome)
+                return self._exit_as_spare(hosting.state.outcome)
             self.node_rank, self.has_rank = rank, True
             self.launch_id = self.launch_id if self.settings.fixed_address else hosting.state.job
             self._supervisor = SimpleNamespace(_inherited=None)
@@ -130,6 +132,11 @@ class HostedLauncher(Launcher, HostingNode):
             self._stop_replaced_groups()
             if self.was_signaled:
                 return SIGNAL_BASE + signal.SIGTERM
+
+    def _exit_as_spare(self, outcome: OutcomeView) -> int | None:
+        if (code := spare_exit_code(outcome)) and outcome.outcome is JobOutcome.FINISHED:
+            self._perform(unsaved_warning(outcome, is_named_launch=False))
+        return code
 
     def _wait_for_rank(self, hosting: HostingLoop) -> int | None:
         state = hosting.state
