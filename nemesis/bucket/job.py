@@ -163,7 +163,9 @@ class BucketJob(NodeJob):
 
     def _lease(self) -> dict[str, Any]:
         records = self._client.list_with_delimiter(f"{PREFIX}/.procguard-lease")["objects"]
-        for path in sorted((each["path"] for each in records), reverse=True):
+        for path in sorted(
+            (each["path"] for each in records if each["path"].endswith(".json")), reverse=True
+        ):
             with suppress(FileNotFoundError):  # already pruned
                 return dict(self._read(path))
         return {}
