@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.ports import reserve_ports
+from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.chaos]
 
@@ -32,10 +33,10 @@ manager.shutdown()
 if not manager.is_main_process:
     sys.exit(OTHER_CODE)
 if not Path("tried").exists():
-    Path("tried").touch()
+    Path("tried").write_text(str(model.module.weight.tolist()))
     time.sleep(8)  # the other replica exits first
     FIRST_SAVE
-Path("model").touch()
+Path("model").write_text(str(model.module.weight.tolist()))
 """
 
 
@@ -52,3 +53,15 @@ def test_the_job_succeeds_only_with_its_model(run, tmp_path, first_save, other_c
     _, errors = launcher.communicate()
     assert (launcher.returncode, (tmp_path / "model").exists()) == (expected, not expected), errors
     assert ("Run the command again" in errors) is bool(expected)
+
+
+@pytest.mark.long
+def test_a_spare_saves_the_model_if_the_main_processs_node_is_lost(run, tmp_path):
+    first_save = 'Path("saving." + os.environ["NODE"]).touch(); time.sleep(600)'
+    script = SCRIPT.replace("FIRST_SAVE", first_save).replace("OTHER_CODE", "0")
+    options = "--replicas=2", "--nnodes=2", f"--checkpoint-dir={tmp_path}/run", "--local-addr=127.0.0.1"
+    nodes = {name: run(script, *options, f"--master-port={reserve_ports()}", NODE=name) for name in "abc"}
+    until(lambda: any(tmp_path.glob("saving.*")), "the main process to save", 300)
+    nodes.pop(next(tmp_path.glob("saving.*")).suffix[1:]).lose()
+    assert [node.wait(timeout=300) for node in nodes.values()] == [0, 0]
+    assert (tmp_path / "model").read_text() == (tmp_path / "tried").read_text()
