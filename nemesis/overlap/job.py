@@ -32,7 +32,7 @@ class OverlapJob(NodeJob):
         """Inject both faults, and wait until the job trains at the size that remains."""
         if Feature.SPARE in self.plan.features:
             self.launch()
-            self.wait(lambda: "as a spare" in self._output(), "the spare to join")
+            self.wait(lambda: "a spare" in self._output(), "the spare to join")
         self.recover(STEPS_BEFORE_LOSS)
         self.wait(lambda: self._host() is not None, "a running node to hold the lease")
         victims = self._victims()
