@@ -18,8 +18,8 @@ and two launchers that a lighthouse has answered for some seconds do not run the
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
 with 0, including the spares, unless it was signaled. This requires a launcher that has seen the lease and
-outlives the holder. If a fault destroys the main process's result, the job may instead fail, and must then
-say how to get the model.
+outlives the holder. If a fault destroys the main process's result, the job may instead fail. A launcher that
+knows that training has finished must then say how to get the model.
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
 one of them has reached that successor. A node whose rank a spare has taken need not rejoin in place, but must
@@ -39,6 +39,7 @@ from typing import cast
 import msgspec
 
 from procguard.agent.discovery.hosting import RENEW_S, RENEWALS_MISSED_MAX
+from procguard.agent.discovery.replicas import has_finished
 from procguard.exit_codes import DONE
 from procguard.lighthouse.events import BatchEnded, Effect, Event, MessageReceived, SendMessage, TurnEnded
 from procguard.lighthouse.outcome.record import has_succeeded
@@ -266,7 +267,8 @@ class HostedInvariants(JobInvariants):
             and all(each.launch_id != launcher.launch_id for each in self._informed)
         ):
             return  # it arrived after the end, and began another job
-        if not launcher.was_signaled and not (self._is_result_lost() and launcher in self._explained):
+        owes_advice = has_finished(hosting.state.outcome) and launcher not in self._explained
+        if not launcher.was_signaled and (owes_advice or not self._is_result_lost()):
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
 
     def _is_result_lost(self) -> bool:
