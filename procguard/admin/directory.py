@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from contextlib import suppress
 
-from procguard.admin.query import Target
+from procguard.admin.query import Target, ask
 from procguard.client.job_key import load_job_key
 from procguard.env import parse_address
 from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
@@ -13,9 +14,11 @@ from procguard.lighthouse.lease import find_lease, read_lease
 from procguard.snapshots.storage.locations import BucketUrl, Location, locate, storage_at
 from procguard.transport.zmq.job_keys import SINGLE_NODE
 from procguard.wire.lease_record import JOB_KEY_FILE, LEASE_DIRECTORY, LeaseRecord
+from procguard.wire.snapshot_messages import Snapshot
 
 ORIGIN = "from --checkpoint-dir"
 POLL_S = 0.2
+TAKEOVER_S = 25.0
 
 
 class JobExited(LighthouseError):
@@ -42,7 +45,23 @@ def operator_target(name: str, timeout_s: float) -> Target:
         raise LighthouseUnreachable(
             f"no job is running in {name!r}: no node writes to it. If it is a copy, pass the original"
         )
-    return Target(parse_address(record.address), ORIGIN, keys)
+    target = Target(parse_address(record.address), ORIGIN, keys)
+    if not is_renewed and record.host != socket.gethostname():
+        raise UsageError(f"the job in {name!r} has one node, so run this command there, on {record.host}")
+    return await_lighthouse(name, target, timeout_s)[0]
+
+
+def await_lighthouse(name: str, target: Target, timeout_s: float) -> tuple[Target, Snapshot]:
+    """Return the job's lighthouse and its status, after any takeover. Raises ``JobExited``."""
+    deadline = time.monotonic() + TAKEOVER_S + timeout_s
+    while time.monotonic() < deadline:
+        target = follow(name, target)
+        with suppress(LighthouseUnreachable):
+            return target, ask(target, "", timeout_s)
+    raise LighthouseUnreachable(
+        f"the lighthouse of the job in {name!r} does not respond at {target.address}, and no node has taken "
+        "over. Check that the job is running, and that this host can reach that port"
+    )
 
 
 def follow(name: str, target: Target) -> Target:

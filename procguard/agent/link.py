@@ -46,6 +46,7 @@ class GroupLink:
         job_nodes: The size of a job with replicas.
         first_gpu: The launcher's index of the group's first GPU.
         has_job_ended: Set by the launcher. While it is True, the agent does not restart its workers.
+        job_stopping: Set once an operator stops the whole job. The end of a round then ends the agent.
         progress: Set by the agent.
     """
 
@@ -58,6 +59,7 @@ class GroupLink:
     job_nodes: int = 0
     first_gpu: int = 0
     has_job_ended: bool = False
+    job_stopping: threading.Event = field(default_factory=threading.Event)
     progress: Progress = field(default_factory=Progress)
 
     def __post_init__(self) -> None:

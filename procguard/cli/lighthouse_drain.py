@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import click
@@ -24,12 +24,14 @@ from procguard.admin.commands import (
     seconds_since_reconnect,
     send_command,
 )
-from procguard.admin.directory import JobExited, follow, operator_target
+from procguard.admin.directory import JobExited, await_lighthouse, follow, operator_target
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
 from procguard.cli.status_and_kill import DIRECTORY_KEY, keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
-from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
+from procguard.errors import LighthouseError, LighthouseRejected, LighthouseUnreachable, UsageError
 from procguard.guard.cli.find_guard import not_empty
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.storage.locations import locate
 from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.node_list_messages import ALL_LAUNCHERS
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
@@ -108,11 +110,8 @@ def drain(
         raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
     wanted_job = parsed("--job", parse_name, job) if job else ""
     if whole_job and directory:
-        training = _training_replicas(ask(target, wanted_job, timeout_s))
-        if not training and not wanted_job:
-            _stop_launchers(directory, target, reason, timeout_s, waits=not no_wait)
-            return
-        name = name or min(training, default="")
+        _stop_job(directory, target, reason, timeout_s, waits=not no_wait)
+        return
     snapshot, job_id, member = fetch_replica(target, name, wanted_job, timeout_s)
     (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
     if wanted.run is not None:
@@ -136,7 +135,7 @@ def drain(
         living = [other for other in wanted.members if other.state <= MemberState.SUSPECT]
         ending = living if whole_job else [member]
         draining = [DrainTarget(job_id, other.replica_id, other.incarnation) for other in ending]
-        with _until_job_exits():
+        with _until_job_exits(directory or ""):
             wait_for_drain(
                 dict.fromkeys(draining, snapshot.epoch),
                 lambda: ask(current(), job_id, timeout_s),
@@ -144,32 +143,41 @@ def drain(
             )
 
 
-def _training_replicas(snapshot: Snapshot) -> list[str]:
-    members = [member for job in snapshot.jobs if job.run is None for member in job.members]
-    return [member.replica_id for member in members if member.state <= MemberState.SUSPECT]
-
-
-def _stop_launchers(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:
-    """The request is repeated, because a lighthouse that takes over does not know it."""
-    request = Drain(ALL_LAUNCHERS, ALL_LAUNCHERS, Incarnation(0, 0), StopScope.JOB, reason)
-    send_command(target, request, timeout_s)
-    click.echo("All nodes will stop, as they do on SIGTERM")
-    with _until_job_exits():
-        while waits:
+def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:
+    """Repeat the requests until the job exits, because a crash or a takeover can drop them."""
+    is_accepted = False
+    with _until_job_exits(directory):
+        while waits or not is_accepted:
+            target, snapshot = await_lighthouse(directory, target, timeout_s)
+            with suppress(LighthouseUnreachable, LighthouseRejected):
+                for request in stop_requests(snapshot, reason):
+                    send_command(target, request, timeout_s)
+                if not is_accepted:
+                    click.echo("The job will save its state and stop")
+                is_accepted = True
             time.sleep(POLL_INTERVAL_S)
-            try:
-                send_command(follow(directory, target), request, timeout_s)
-            except LighthouseUnreachable:
-                follow(directory, target)
-                click.echo("The lighthouse does not respond; still waiting", err=True)
+
+
+def stop_requests(snapshot: Snapshot, reason: str) -> list[Drain]:
+    """Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM."""
+    jobs = [job for job in snapshot.jobs if job.run is None]
+    live = [(job, each) for job in jobs for each in job.members if each.state <= MemberState.SUSPECT]
+    if not live and not any(job.outcome and job.outcome.is_final for job in jobs):
+        return [Drain(ALL_LAUNCHERS, ALL_LAUNCHERS, Incarnation(0, 0), StopScope.JOB, reason)]
+    return [Drain(job.job_id, each.replica_id, each.incarnation, StopScope.JOB, reason) for job, each in live]
 
 
 @contextmanager
-def _until_job_exits() -> Iterator[None]:
+def _until_job_exits(directory: str) -> Iterator[None]:
     try:
         yield
     except JobExited:
         click.echo("The job has exited")
+        with suppress(OSError):  # the last write may have failed
+            steps = CheckpointDirectory(locate(directory)).steps()
+            click.echo(
+                f"The newest checkpoint has step {steps[0]}" if steps else f"{directory} has no checkpoint"
+            )
 
 
 def wait_for_drain(

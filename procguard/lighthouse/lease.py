@@ -103,7 +103,7 @@ def find_lease(directory: Location) -> LeaseRecord:
     if record is None or not record.address:
         raise LighthouseUnreachable(
             f"no lighthouse is recorded in {str(directory)!r}. Check the path. If the job has a separate "
-            "lighthouse, use --lighthouse"
+            "lighthouse, use --lighthouse. A job on one node without --replicas has none"
         )
     if record.is_released:
         end = record.outcome

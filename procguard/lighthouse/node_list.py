@@ -274,6 +274,7 @@ class NodeList:
         if moved and not self._awaits_last_copy(job_id):
             for old, new in moved.items():
                 launcher = self._by_rank.pop(old)
+                launch.dissolved.update(launch.nodes[old].running)
                 self._assign(launcher, new, None, was_spare=True)
                 text = f"Moving {launcher.host} from node rank {old} to {new}, to complete a replica"
                 self._outbox.log(text, job_id, level=logging.WARNING)

@@ -52,6 +52,8 @@ class Index(msgspec.Struct, frozen=True):
     """The number of checkpoints to keep on disk."""
     original_chunks: tuple[Chunk, ...] = ()
     """In a mirror that omits spare chunks, all chunks of the slot that it was copied from."""
+    needs_every_rank: bool = False
+    """Whether no rank may resume with another rank's generators, buffers and data position."""
 
 
 class Slot:
@@ -155,7 +157,8 @@ class Snapshot(NamedTuple):
     @property
     def is_whole(self) -> bool:
         """Whether this node's parts make a checkpoint without any other node's."""
-        return self.metadata.part.is_symmetric and not missing_tensor(self.parts)
+        index = self.metadata
+        return index.part.is_symmetric and not index.needs_every_rank and not missing_tensor(self.parts)
 
     @property
     def is_suspect(self) -> bool:

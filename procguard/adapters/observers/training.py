@@ -65,6 +65,8 @@ class ObservedTraining(Checkpointer):
 
     _overhead = OVERHEAD / 2
     """Following the loaders and the ranks' votes also take time, and the total must stay within 3%."""
+    _needs_every_rank = True
+    """Even with DDP, the weights stay exact only if a lost node's ranks get their own state back."""
 
     def __init__(
         self,

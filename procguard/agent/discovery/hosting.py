@@ -252,7 +252,7 @@ class Hosting:
         self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
         if self.address is None and may_pass:
             self._log_once(f"Cannot use {self._directory}: {text}. Retrying")
-        elif self.address is None:
+        elif not (may_pass or self.has_joined or self._settings.fixed_address):
             self.error = UsageError(f"--checkpoint-dir: cannot use {self._directory!r}: {text}")
         elif not self._settings.is_alone:
             self._log_once(

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from tempfile import TemporaryDirectory
@@ -55,6 +56,8 @@ RECONNECT_S, UNUSED_S = 1.5, 5.0
 CLOSE_TIMEOUT_S = 3.0
 LINGER_S = 2.0
 """How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
+STOP_DELAY_S = 3 * hosting.ASK_S
+"""Lets all launchers learn of a stop request. One that has not would restart its workers instead."""
 OPEN_TO_ALL = (
     "Any process that can reach the lighthouse can join this job. A new job admits only its own nodes if "
     "they meet in --checkpoint-dir, without --master-addr or --rdzv-endpoint"
@@ -83,6 +86,7 @@ class HostingThread:
         state: the state machine, which other threads may only read.
         recorder: the job's incidents and report, if it has replicas.
         on_error: called once, on a background thread, with the error that ``check`` raises.
+        on_stop_request: called on that thread if an operator stops the job, before this process gets SIGTERM.
     """
 
     def __init__(
@@ -97,6 +101,7 @@ class HostingThread:
         self.state, self.lighthouse = Hosting(settings, directory, time.monotonic()), lighthouse
         self.node_count = settings.node_count
         self.on_error: Callable[[Exception], None] | None = None
+        self.on_stop_request: Callable[[], None] = lambda: None
         self._settings, self._stack, fixed_address = settings, ExitStack(), settings.fixed_address
         self._host = local_addr or reachable_address(fixed_address.host if fixed_address else None)
         # On node 0's host, leave its port to a launcher that replaces it.
@@ -108,6 +113,7 @@ class HostingThread:
         self._key = LeaseKey(lighthouse.keys if lighthouse else None, is_final=fixed_address is not None)
         self._connected_with = self._key.keys
         self._is_stop_requested = self._has_key_file = False
+        self._stop_at = inf
         self._addresses: list[Address] = []
         self._connections: dict[Address, tuple[Observer, float]] = {}
         self._is_closed = False
@@ -231,7 +237,7 @@ class HostingThread:
             if now - used_at > UNUSED_S:
                 self._connections.pop(address)[0].close()
         self._key.is_final |= self.state.has_joined
-        self._obey_stop_request()
+        self._obey_stop_request(now)
         with suppress(OSError):
             self.state.directory_named(os.fsdecode(self._report.read_bytes()))
         for effect in self.state.step(now):
@@ -242,11 +248,15 @@ class HostingThread:
             self.on_error = None
             on_error(self.state.error)
 
-    def _obey_stop_request(self) -> None:
+    def _obey_stop_request(self, now: float) -> None:
         answer = self.state.answer
         if answer is not None and answer.stop_request and not (self._is_stop_requested or self._is_closed):
             self._is_stop_requested = True
             _log.warning("Stopping the job at the request of %s", printable(answer.stop_request))
+            self._stop_at = now + STOP_DELAY_S
+            self.on_stop_request()
+        if now >= self._stop_at and not self._is_closed:
+            self._stop_at = inf
             os.kill(os.getpid(), signal.SIGTERM)
 
     def _handle_events(self, now: float) -> None:

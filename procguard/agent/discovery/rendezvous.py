@@ -136,7 +136,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         )
         stack.callback(rendezvous.leave)
         if hosting is not None:
-            hosting.on_error = rendezvous.expel
+            hosting.on_error, hosting.on_stop_request = rendezvous.expel, link.job_stopping.set
         try:
             yield rendezvous
         except LighthouseUnreachable:

@@ -220,7 +220,7 @@ class GroupLoop:
         return NodeChecks(hardware, commands, job, rendezvous, investigator.lacks_culprit)
 
     def _finish(self, outcome: Outcome) -> None:
-        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._runner.snapshots.stop_requested
+        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._is_stop_requested
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
         if outcome.ending is OutcomeKind.FAILED:
@@ -335,11 +335,15 @@ class GroupLoop:
             steps.stalled_count_after_failure,
             steps.high_water_mark,
             has_snapshot=not self._machine.needs_snapshot or snapshots.has_saved(has_stepped=has_stepped),
-            is_stop_requested=snapshots.stop_requested,
+            is_stop_requested=self._is_stop_requested,
             has_job_ended=self._link.has_job_ended,
         )
         with self._hangs as detector:
             detector.restart_obstacle = self._machine.restart_obstacle or self._missing_evidence()
+
+    @property
+    def _is_stop_requested(self) -> bool:
+        return self._runner.snapshots.stop_requested or self._link.job_stopping.is_set()
 
     def _report_mirror(self) -> None:
         if isinstance(self._rendezvous, LighthouseRendezvous):

@@ -255,12 +255,12 @@ class IncidentLog:
 
     def _idle_s(self, now: float) -> float:
         """Return how long the members have been without a usable quorum."""
-        return self._last_active_at(now) - (
-            self._progress_at if self._requested_at is None else self._requested_at
-        )
+        since = self._progress_at if self._requested_at is None else self._requested_at
+        return max(0.0, self._last_active_at(now) - since)
 
     def _last_active_at(self, now: float) -> float:
-        return now if self._empty_since is None else self._empty_since
+        # A replica that resumes from a checkpoint can report a newer step before it has a quorum.
+        return now if self._empty_since is None else max(self._empty_since, self._progress_at)
 
     def _observed(self, now: float) -> float:
         return self._earlier_runs_s + (

@@ -70,6 +70,7 @@ class Launch(Generic[M]):
         nodes: the last report of each launcher, by node rank.
         notified_groups: (node rank, group name) pairs. A pair is added when the group's launcher reports that
             it is exiting because the job has ended.
+        dissolved: the groups that have given a node to another group, and so cannot return with their state.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         inherited_step: the newest step that this lighthouse knows an earlier one to have reached.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
@@ -89,6 +90,7 @@ class Launch(Generic[M]):
         self.synced_at_finish: set[M] = set()
         self.nodes: dict[int, Node] = {}
         self.notified_groups: set[tuple[int, str]] = set()
+        self.dissolved: set[str] = set()
         self.has_trained = False
         self.early_feed: Feed | None = None
         self.previous_phase: JobRecord | None = None

@@ -414,10 +414,10 @@ def _is_reusable(participants: Sequence[Participant]) -> bool:
 
 def _previous_quorum_is_gone(job: Job) -> bool:
     members = job.last_quorum.members if job.last_quorum else ()
-    live = {member.replica_id for member in job.live()}
+    replaced = {member.replica_id for member in job.live()}.union(job.launch.dissolved if job.launch else ())
     return all(
         job.has_ended(name, incarnation)
-        and (name in live or job.cause_of_end(name, incarnation).kind in CONFIRMED_EXIT_CAUSES)
+        and (name in replaced or job.cause_of_end(name, incarnation).kind in CONFIRMED_EXIT_CAUSES)
         for name, incarnation in members
     )
 

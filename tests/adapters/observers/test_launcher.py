@@ -10,6 +10,7 @@ import pytest
 from tests.adapters.observers.worlds import VARIABLES, results_in
 from tests.harness.job import TORCHRUN
 from tests.harness.ports import reserve_ports
+from tests.harness.waiting import LONG_DEADLINE_S
 
 pytest.importorskip("transformers")
 pytestmark = [pytest.mark.integration, pytest.mark.chaos]
@@ -31,6 +32,32 @@ def test_two_nodes_survive_a_kill_and_end_like_torchrun(job):
     ]
     assert job.wait(nodes) == [0, 0], job.logs()
     assert (observed / "SIGKILL:9").exists() and results_in(observed) == results_in(plain)
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_spare_replaces_a_lost_ddp_node_and_ends_like_torchrun(job, lost):
+    """Each rank has its own generators, batch norm statistics and data position."""
+    script = Path(__file__).with_name("transformers_script.py")
+    plain, observed = job.directory / "plain", job.directory / "observed"
+    plain.mkdir()
+    observed.mkdir()
+    job.launch(
+        script, "--standalone", "--nproc-per-node=2", launcher=TORCHRUN, cwd=plain, **VARIABLES
+    ).finish()
+    options = "--nnodes=2", "--checkpoint-dir=run", "--auto-prepare", "--local-addr=127.0.0.1"
+    options += (f"--rdzv-conf=lighthouse_port={reserve_ports()}",)
+
+    def node(rank):
+        return job.launch(
+            script, *options, f"--node-rank={rank}", cwd=observed, FAULTS="SIGSTOP:9", **VARIABLES
+        )
+
+    nodes = [node(0), node(1)]
+    job.until((observed / "SIGSTOP:9").exists, within_s=LONG_DEADLINE_S)
+    nodes.pop(lost).lose()
+    nodes.append(node(lost))
+    assert job.wait(nodes) == [0, 0], job.logs()
+    assert "Resuming from" in job.logs() and results_in(observed) == results_in(plain), job.logs()
 
 
 REPLICATED = """

@@ -23,6 +23,7 @@ from tests.agent.hosting.test_jobs import (
 from tests.compatibility.release import LATEST, unpack
 from tests.harness.ports import master_port, reserve_ports
 from tests.harness.training import Training
+from tests.harness.waiting import LONG_DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
 
@@ -113,6 +114,44 @@ def test_a_drained_pytorch_job_with_an_added_replica_resumes_with_the_right_weig
         job.await_steps(2)
         assert read_lease(tmp_path / "shared").key not in ("", first_key)
         job.finish(nodes, ranks=2)
+
+
+CHECKPOINTED = """
+import time, torch
+from procguard.adapters.torch import Checkpointer
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+with Checkpointer(None, model, optimizer, snapshot_every=1000) as checkpointer:
+    for step in range(10**6):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        with open("steps", "a") as file:
+            print(step + 1, file=file)
+        time.sleep(0.2)
+        checkpointer.end_step()
+"""
+
+
+def test_drain_saves_the_last_step_of_one_world(job, tmp_path):
+    nodes = [job.launch(CHECKPOINTED, *options(replicas=0)) for _ in range(2)]
+    job.until(lambda: len(job.lines("steps")) > 10, within_s=LONG_DEADLINE_S)
+    result = procguard("drain", f"--checkpoint-dir={tmp_path / 'shared'}", "--whole-job")
+    assert job.wait(nodes) == [143, 143], job.logs()
+    assert f"checkpoint has step {job.lines('steps')[-1]}\n" in result.stdout, job.logs()
+    for node in nodes:
+        node.expect("Stopped at step")
+
+
+def test_drain_outlasts_a_takeover_and_the_crash_of_a_drained_replica(job, tmp_path):
+    crash = "if os.path.exists('crashed'): break\n        Path('crashed').touch(); os._exit(1)"
+    script = REPLICA.replace("while True:", f"while True:\n    if manager.should_stop():\n        {crash}")
+    nodes = [job.launch(script, *options(), arguments=ARGUMENTS) for _ in range(2)]
+    await_steps(tmp_path, 2)
+    nodes.remove(host := host_among(nodes))
+    host.lose()
+    result = procguard("drain", f"--checkpoint-dir={tmp_path / 'shared'}", "--whole-job")
+    assert (result.returncode, job.wait(nodes)) == (0, [143]), result.stderr + job.logs()
 
 
 def test_a_spare_joins_after_the_key_was_deleted(job, tmp_path):

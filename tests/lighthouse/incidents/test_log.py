@@ -9,8 +9,16 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.lighthouse.incidents.log import INCIDENTS_MAX
-from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, CauseKind
+from procguard.lighthouse.incidents.log import INCIDENTS_MAX, IncidentLog
+from procguard.wire.messages import (
+    BROKEN_QUORUM_MULTIPLIER,
+    Cause,
+    CauseKind,
+    Incarnation,
+    Notice,
+    QuorumClaim,
+    QuorumId,
+)
 from procguard.wire.snapshot_messages import CostView, IncidentView
 from tests.lighthouse.scenario import SETTINGS, Scenario
 
@@ -372,3 +380,14 @@ def test_a_restarted_lighthouse_computes_the_cost_of_a_failure_in_a_quorum_that_
     assert (seen.failures, seen.steps_lost) == (1, 1)
     assert seen.seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
     assert seen.observed_s == pytest.approx(20 * STEP_S, abs=2 * STEP_S)
+
+
+def test_a_replica_that_resumes_ahead_of_a_restarted_lighthouse_gives_no_negative_loss():
+    log, incarnation = IncidentLog(), Incarnation(1, 1)
+    quorum = QuorumClaim(QuorumId(1, 1), (("a", incarnation),))
+    log.record_heartbeat("a", 40, None, now=1.0)
+    log.record_incident(Notice("a", incarnation, Cause(CauseKind.LOST_IN_RESTART), 40), quorum, now=5.0)
+    log.record_no_members(gracefully=False, now=5.0)
+    log.record_heartbeat("a", 41, None, now=30.0)
+    assert log.views(35.0)[0].seconds_lost == 0
+    assert min(each for each in log.cost(35.0) if each is not None) >= 0

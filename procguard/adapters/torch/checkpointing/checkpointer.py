@@ -87,6 +87,7 @@ class Checkpointer:
     """
 
     _overhead = OVERHEAD
+    _needs_every_rank = False
 
     def __init__(
         self,
@@ -144,6 +145,7 @@ class Checkpointer:
             self._settings,
             exits_on_restart=self._signals.handles(signal.SIGTERM),
             may_diverge=True,
+            needs_every_rank=self._needs_every_rank,
             overhead=self._overhead,
         )
         with pause_progress("resume"):

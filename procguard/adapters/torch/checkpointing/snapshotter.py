@@ -115,6 +115,7 @@ class Snapshotter:
         is_only_replica: bool = True,
         exits_on_restart: bool = False,
         may_diverge: bool = False,
+        needs_every_rank: bool = False,
         overhead: float = OVERHEAD,
     ) -> None:
         self._options, self._ranks, self._model, self._overhead = options, ranks, model, overhead
@@ -123,7 +124,7 @@ class Snapshotter:
         self.files, self._resources = ExitStack(), ExitStack()
         self._is_only_replica, self._settings, self.reached_step = is_only_replica, settings, 0
         self._mirroring: Mirroring | None = None
-        self._needs_mirror = False
+        self._needs_mirror = self._needs_every_rank = needs_every_rank
         self._memory = SnapshotMemory(self.directory, ranks, self._on_restart, self._resources)
         self._link, self._buffers = self._memory.link, self._memory.buffers
         self._job = job or Job("a job with one replica", self._memory.places)
@@ -447,7 +448,8 @@ class Snapshotter:
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
             self._layout = capture.shards, lay_out(capture.shards, rank, self._memory.nodes)
-            self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._memory.nodes)
+            is_unique = self._needs_every_rank or not self._is_symmetric
+            self._needs_mirror = is_unique or needs_mirror(capture, self._memory.nodes)
         chunks, end, sources = self._layout[1]
         name, size = f"{self._memory.session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
@@ -492,6 +494,7 @@ class Snapshotter:
         Copy(now).run()
         copy = Copy(later)
         index = Index(part, self._memory.neighbors, self._job, self._options.keep_checkpoints)
+        index = replace(index, needs_every_rank=self._needs_every_rank)
         self._cost_s = None if is_new else time.perf_counter() - began
         mirroring = self._mirroring if mirror else None
         if mirroring is not None:
