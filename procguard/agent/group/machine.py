@@ -307,7 +307,7 @@ class GroupMachine:
         in_a_row = plan.max_restarts if plan.resets_restarts else UNLIMITED_RESTARTS
         self._budget = RestartBudget(in_a_row, reset_on_progress=True)
         self._running: set[int] = set()
-        self._is_stopped = True
+        self._is_stopped, self._was_signaled = True, False
         self._may_restart: bool | None = True
         """None while ``ReportFailure`` is pending."""
         self._outcome: Outcome | None = None
@@ -320,7 +320,7 @@ class GroupMachine:
             return ()
         ends_round = self.phase is Phase.RUNNING and isinstance(event, (WorkerExited, RoundCanceled))
         if ends_round and self.observed.is_stop_requested:
-            event = Signaled(int(SIGTERM))
+            return tuple(self._shut_down(int(SIGTERM)))
         return tuple(self._step(event))
 
     def _step(self, event: Event) -> Iterator[Effect]:
@@ -501,11 +501,14 @@ class GroupMachine:
     # --- shutdown ---
 
     def _signaled(self, number: int) -> Iterator[Effect]:
-        if self._outcome is not None and self._outcome.ending is OutcomeKind.SIGNALED:
-            # A second signal skips the grace period. With replicas, ``node.loop`` detects it instead.
-            if not self._plan.replicas:
-                yield KillWorkers()
-            return
+        is_second, self._was_signaled = self._was_signaled, True
+        if self._outcome is None or self._outcome.ending is not OutcomeKind.SIGNALED:
+            yield from self._shut_down(number)
+        # A second signal skips the grace period. With replicas, ``node.loop`` detects it instead.
+        elif is_second and not self._plan.replicas:
+            yield KillWorkers()
+
+    def _shut_down(self, number: int) -> Iterator[Effect]:
         self._outcome = Outcome(OutcomeKind.SIGNALED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:
             yield self._end(self._outcome)

@@ -299,6 +299,12 @@ def test_only_a_permanent_storage_error_is_a_usage_error(storage, kind):
     assert type(error) is kind and "Input/output error" in str(error)
 
 
+def test_a_newcomer_that_can_read_the_lease_but_not_the_key_exits():
+    launcher = newcomer(RECORD, {}).run(1.0)
+    launcher.storage = "refuses"
+    assert type(launcher.run(2.0).state.error) is UsageError
+
+
 # --- copies of the directory
 
 
