@@ -266,6 +266,19 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(3.0)
         scenario.expect_quorum("n")
 
+    def test_a_new_member_does_not_wait_for_a_replica_whose_node_has_regrouped(self) -> None:
+        scenario = trained("a", "b")
+        scenario.restart()
+        scenario.silence("b")
+        scenario.advance(0.2)
+        scenario.kill("a")
+        scenario.advance(20.0)
+        (launch,) = scenario.core.members.launches.latest.values()
+        launch.dissolved.add("b")
+        scenario.join("n")
+        scenario.request_quorum("n")
+        scenario.expect_quorum("n")
+
     def test_a_new_member_gets_a_quorum_immediately_if_all_claimed_members_have_left_or_exited(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
