@@ -10,6 +10,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import resource
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -53,6 +54,15 @@ def part_of(rank: int, ranks: int, parameters: int) -> Part:
 def first_rank_operations(path: Path, ranks: int, parameters: int) -> int:
     """Count the file operations with which rank 0 stages its part and polls, while all others are writing."""
     directory, part = CheckpointDirectory(path), part_of(0, ranks, parameters)
+    callers: list[int] = []
+
+    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            callers.append(threading.get_ident())
+            return function(*arguments, **options)
+
+        return call
+
     (path / STAGING).mkdir()
     with ExitStack() as stack:
         for rank in range(1, ranks):
@@ -62,16 +72,14 @@ def first_rank_operations(path: Path, ranks: int, parameters: int) -> int:
             (os, name) for name in ("listdir", "scandir", "open", "utime", "fsync")
         ]
         functions += [(Path, name) for name in ("stat", "mkdir", "replace", "unlink")]
-        counters = [
-            stack.enter_context(patch.object(owner, name, autospec=True, side_effect=getattr(owner, name)))
-            for owner, name in functions
-        ]
+        for owner, name in functions:
+            stack.enter_context(patch.object(owner, name, counted(getattr(owner, name))))
         free_space(directory, part, is_only_write=True)
         write = Write(directory, STEP, keep=1)
         write.write(part, lambda _: [bytes(4)])
         with suppress(InterruptedError):
             write.await_others(600, Mock(side_effect=[None] * (POLLS - 1) + [InterruptedError]))
-        return sum(each.call_count for each in counters)
+        return callers.count(threading.get_ident())
 
 
 def stage_other_ranks(path: Path, ranks: int, parameters: int) -> None:

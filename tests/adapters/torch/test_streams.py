@@ -166,11 +166,13 @@ def test_a_surviving_replica_continues_a_failed_peers_shard_without_rereading_it
     assert Numbers.reads - before <= 64
 
 
-def is_paused():
-    return bool(progress._reporter(os.getpid())._pauses)
+@pytest.fixture
+def is_paused(monkeypatch):
+    monkeypatch.setattr(progress._reporter(os.getpid()), "_pauses", pauses := set())
+    return lambda: bool(pauses)
 
 
-def test_resuming_a_peers_shard_is_a_pause_and_ordinary_reading_is_not():
+def test_resuming_a_peers_shard_is_a_pause_and_ordinary_reading_is_not(is_paused):
     paused = []
 
     class Watched(Numbers):
@@ -186,7 +188,7 @@ def test_resuming_a_peers_shard_is_a_pause_and_ordinary_reading_is_not():
         assert set(paused) == {resumes}
 
 
-def test_a_pause_for_slow_work_ends_if_the_work_hangs(monkeypatch):
+def test_a_pause_for_slow_work_ends_if_the_work_hangs(monkeypatch, is_paused):
     monkeypatch.setattr(slow_work, "PAUSE_S_MAX", 0.01)
     with slow_work.slow_work("seeking"):
         assert until(lambda: not is_paused())
