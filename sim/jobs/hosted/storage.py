@@ -59,7 +59,7 @@ class SharedStorage(LocalStorage):
     def delete(self, name: str) -> None:
         self._mount.call().pop(os.path.basename(name), None)
 
-    def names(self, directory: str) -> list[str]:
+    def names(self, directory: str = "") -> list[str]:
         return list(self._mount.call())
 
     def read(self, name: str, limit: int) -> bytes:
