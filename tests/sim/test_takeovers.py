@@ -22,7 +22,7 @@ def trace_of(start, *faults, seed=1, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 214, 234, 452, 481])
+@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 214, 234, 452, 481, 1858])
 def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     plan = plan_of(seed)
     result = run_job(plan)

@@ -533,6 +533,8 @@ class Hosting:
             self._epoch = 0
         # Record the margin in advance, in case this launcher uses it and cannot write another record.
         margin = EPOCH_MARGIN if last.epoch and not self.is_holder else 0
+        # A lighthouse that restarted just as this launcher left has not heard of the success.
+        keeps_success = self._presence is not Presence.PRESENT and _is_success(last.outcome)
         return LeaseRecord(
             last.number + 1,
             settings.token,
@@ -542,7 +544,7 @@ class Hosting:
             self.job or (last.job if continues else f"run-{settings.token[:12]}"),
             max(self._epoch, last.epoch + margin if continues else 0),
             is_shared=self._is_shared,
-            outcome=self.outcome,
+            outcome=self.outcome or (last.outcome if keeps_success else None),
         )
 
     def _check_waiting(self, now: float) -> None:
