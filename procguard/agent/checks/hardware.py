@@ -48,12 +48,13 @@ class Hardware:
         is_bus_order = environment.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
         self._selection = Selection(environment.get("CUDA_VISIBLE_DEVICES"), workers, is_bus_order)
         self._commands, self._timeout_s, self._clock = commands, timeout_s, clock
+        self._environment = environment
         self._gpus: list[Gpu] | None = None
         self._ports: dict[str, str] | None = None
 
     @property
     def gpu_uuids(self) -> list[str]:
-        return [gpu.uuid for gpu in self._gpus or () if gpu.uuid]
+        return [uuid for gpu in self._gpus or () if gpu.uuid for uuid in gpu.mig_devices or [gpu.uuid]]
 
     def check_gpus(self) -> list[Finding]:
         if self._gpus == [] or self._selection.listed == "" or not _has_nvml():
@@ -74,6 +75,7 @@ class Hardware:
                 ports = self._run("ports_program", dict[str, str], str(INFINIBAND_DIR))
             except OSError as error:
                 return [Finding(rules.INFINIBAND, WHOLE_NODE, "unknown", str(error))]
+            ports = {name: state for name, state in ports.items() if rules.uses_port(name, self._environment)}
             self._ports = self._ports or ports
             findings = list(rules.judge_ports(self._ports, ports))
             if is_last or not failures(findings):

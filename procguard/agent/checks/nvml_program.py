@@ -45,12 +45,15 @@ def _read(index: int) -> Gpu:
     else:
         counter = pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, pynvml.NVML_VOLATILE_ECC
         rows = query(pynvml.nvmlDeviceGetRemappedRows, handle)
+        slots = range(query(pynvml.nvmlDeviceGetMaxMigDeviceCount, handle) or 0)
+        devices = filter(None, (query(pynvml.nvmlDeviceGetMigDeviceHandleByIndex, handle, n) for n in slots))
         gpu = Gpu(
             query(pynvml.nvmlDeviceGetUUID, handle) or "",
             query(pynvml.nvmlDeviceGetName, handle) or "",
             recovery_action=query(_recovery_action, handle),
             uncorrectable_errors=query(pynvml.nvmlDeviceGetTotalEccErrors, handle, *counter),
             has_failed_remap=None if rows is None else bool(rows[3]),
+            mig_devices=tuple(query(pynvml.nvmlDeviceGetUUID, each) or "" for each in devices),
         )
     return gpu._replace(fault=next((_FAULTS[code] for code in errors if code in _FAULTS), ""))
 

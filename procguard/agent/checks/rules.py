@@ -12,8 +12,15 @@ GPU, INFINIBAND, PRODUCT, ALL_REDUCE = "gpu", "infiniband", "matmul", "all-reduc
 WRONG_PRODUCTS_MIN = 2
 RING_NODES_MIN = 3
 """Two nodes cannot determine which of them is at fault."""
-_RECOVERY_ACTIONS = {1: "reset the GPU", 2: "reboot the node", 3: "drain P2P traffic", 4: "drain and reset"}
-"""``nvmlDeviceGpuRecoveryAction_t``, to which newer drivers add values."""
+_RECOVERY_ACTIONS = {
+    1: "reset the GPU",
+    2: "reboot the node",
+    3: "drain P2P traffic",
+    4: "drain and reset",
+    6: "reset the PCIe bus",
+    7: "reboot the system",
+}
+"""The fatal values of ``nvmlDeviceGpuRecoveryAction_t``. 5 concerns the IMEX domain, not this node."""
 
 Status = Literal["ok", "failed", "unknown"]
 
@@ -42,6 +49,8 @@ class Gpu(NamedTuple):
     """A cgroup hides the GPU, so CUDA does not number it."""
     is_unreachable: bool = False
     """Opening it fails with an unspecific error, which is how some drivers report a lost GPU."""
+    mig_devices: tuple[str, ...] = ()
+    """The UUIDs of its MIG devices. ``select`` keeps only the requested device."""
 
 
 class Selection(NamedTuple):
@@ -67,11 +76,36 @@ def select(gpus: Sequence[Gpu], selection: Selection) -> list[Gpu]:
         numbered = {}
     found = []
     for name in names:
-        matches = [gpu for gpu in usable if name.startswith("GPU-") and gpu.uuid.startswith(name)]
-        if name not in numbered and len(matches) != 1:
+        matches = [numbered[name]] if name in numbered else _find_by_uuid(usable, name)
+        if len(matches) != 1:
             break  # as CUDA does
-        found.append(numbered[name] if name in numbered else matches[0])
+        found.append(matches[0]._replace(mig_devices=(name,) if name.startswith("MIG-") else ()))
     return found
+
+
+def _find_by_uuid(gpus: Sequence[Gpu], name: str) -> list[Gpu]:
+    if not name.startswith(("GPU-", "MIG-")):
+        return []
+    if name.startswith("MIG-GPU-"):  # MIG-<the GPU's UUID>/<instance>/<instance>, before driver 470
+        name = name.removeprefix("MIG-").partition("/")[0]
+    matches = [gpu for gpu in gpus if any(each.startswith(name) for each in (gpu.uuid, *gpu.mig_devices))]
+    # A lost GPU no longer reports its UUID or its MIG devices.
+    return matches or [next((gpu for gpu in gpus if gpu.fault or gpu.is_unreachable), Gpu())]
+
+
+def uses_port(name: str, environment: Mapping[str, str]) -> bool:
+    """Return whether NCCL's settings allow it to use an InfiniBand port, such as ``mlx5_0:1``."""
+    if environment.get("NCCL_IB_DISABLE") == "1":
+        return False
+    listed = environment.get("NCCL_IB_HCA", "")
+    excludes, is_exact = listed.startswith("^"), listed.removeprefix("^").startswith("=")
+    adapter, _, port = name.rpartition(":")
+    entries = [f"{each}:".split(":")[:2] for each in listed.lstrip("^=").split(",") if each]
+    is_listed = not entries or any(
+        (adapter == prefix if is_exact else adapter.startswith(prefix)) and number in ("", port)
+        for prefix, number in entries
+    )
+    return is_listed != excludes
 
 
 def judge_gpus(baseline: Sequence[Gpu], gpus: Sequence[Gpu]) -> Iterator[Finding]:
@@ -86,6 +120,8 @@ def judge_gpus(baseline: Sequence[Gpu], gpus: Sequence[Gpu]) -> Iterator[Finding
             yield Finding(GPU, name, "failed", fault)
         elif before.uuid and all(gpu.is_unreachable and by_uuid for gpu in unnamed):
             yield Finding(GPU, name, "failed", "the driver no longer finds it")
+        elif before.is_unreachable and by_uuid and any(gpu.is_unreachable for gpu in unnamed):
+            yield Finding(GPU, name, "failed", "the driver opens other GPUs, but not this one")
         else:
             yield Finding(GPU, name, "unknown", "the driver does not identify it")
 
@@ -93,14 +129,16 @@ def judge_gpus(baseline: Sequence[Gpu], gpus: Sequence[Gpu]) -> Iterator[Finding
 def _judge_gpu(before: Gpu, gpu: Gpu) -> tuple[Status, str]:
     if gpu.fault:
         return "failed", gpu.fault
-    if action := gpu.recovery_action:
-        return "failed", f"the driver requests a recovery action: {_RECOVERY_ACTIONS.get(action, action)}"
+    if (action := gpu.recovery_action) and action in _RECOVERY_ACTIONS:
+        return "failed", f"the driver requests a recovery action: {_RECOVERY_ACTIONS[action]}"
     errors = gpu.uncorrectable_errors
     if errors and before.uncorrectable_errors is not None and errors > before.uncorrectable_errors:
         return "failed", f"uncorrectable memory errors rose from {before.uncorrectable_errors} to {errors}"
     # A remap that is only pending is harmless: NVIDIA documents that new workloads can start.
     if gpu.has_failed_remap and before.has_failed_remap is False:
         return "failed", "a faulty memory row could not be remapped"
+    if action:
+        return "unknown", f"the driver requests recovery action {action}, which is not known to be fatal"
     if action is None and errors is None:
         return "unknown", "the driver supports no health query for it"
     history = [f"{errors} earlier uncorrectable memory errors"] if errors else []

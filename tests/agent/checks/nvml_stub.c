@@ -35,8 +35,17 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, Device *device) {
     return get(*device, "handle_error", 0);
 }
 
+int nvmlDeviceGetMaxMigDeviceCount(Device device, unsigned *count) { *count = 2; return 0; }
+
+/* A GPU has at most one MIG device, in its second slot. Its handle is the GPU's, negated. */
+int nvmlDeviceGetMigDeviceHandleByIndex(Device device, unsigned index, Device *mig) {
+    *mig = -device;
+    return index == 1 && get(device, "mig", 0) ? 0 : 6;
+}
+
 int nvmlDeviceGetUUID(Device device, char *text, unsigned size) {
-    snprintf(text, size, "GPU-%d-%d", get(0, "serial", 0), (int)device - 1);
+    if (device < 0) snprintf(text, size, "MIG-%d", (int)-device - 1);
+    else snprintf(text, size, "GPU-%d-%d", get(0, "serial", 0), (int)device - 1);
     return 0;
 }
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from procguard.agent.checks.hardware import PORT_DOWN_S, Hardware
 from procguard.agent.checks.node import JobLink, NodeChecks
-from procguard.agent.checks.rules import Gpu, Selection, isolate, judge_product, select
+from procguard.agent.checks.rules import Gpu, Selection, isolate, judge_product, select, uses_port
 from procguard.main import main
 from procguard.process.command_runner import CommandRunner
 
@@ -31,6 +31,7 @@ def test_only_faults_that_nvml_reports_fail_a_gpu(nvml):
         ({}, {"query_error": LOST}, "failed"),
         ({}, {"query_error": RESET_REQUIRED}, "failed"),
         ({}, {"action": 1}, "failed"),
+        ({}, {"action": 5}, "unknown"),
         ({}, {"action": 7}, "failed"),
         ({}, {"action": 1, "field_error": NOT_SUPPORTED}, "ok"),
         ({"ecc": 2}, {"ecc": 3}, "failed"),
@@ -73,6 +74,44 @@ def test_a_gpu_that_stops_opening_is_lost_only_if_the_driver_still_opens_others(
     assert statuses(hardware.check_gpus()) == ["unknown", "unknown"]
 
 
+@pytest.mark.parametrize(
+    ("error", "listed", "expected"),
+    [
+        (UNKNOWN, "0,1", ["ok", "failed"]),
+        (UNKNOWN, "GPU-0-1,GPU-0-0", ["failed", "ok"]),
+        (LOST, "MIG-1", ["failed"]),
+        (LOST, "GPU-0-0", ["ok"]),
+        (NO_PERMISSION, "GPU-0-1", ["unknown"]),
+    ],
+)
+def test_a_gpu_that_was_lost_before_the_start_fails_if_it_was_requested(nvml, error, listed, expected):
+    nvml({"1.handle_error": error})
+    hardware = Hardware({"CUDA_VISIBLE_DEVICES": listed}, None, CommandRunner(), 120)
+    assert statuses(hardware.check_gpus()) == expected
+
+
+def test_a_mig_device_has_the_health_of_its_gpu(nvml):
+    nvml({"0.mig": 1, "1.mig": 1, "1.action": 1})
+    hardware = Hardware({"CUDA_VISIBLE_DEVICES": "MIG-1"}, 1, CommandRunner(), 120)
+    assert [each[1:3] for each in hardware.check_gpus()] == [("GPU-0-1", "failed")]
+    assert hardware.gpu_uuids == ["MIG-1"]
+
+
+@pytest.mark.parametrize(
+    ("environment", "expected"),
+    [
+        ({}, [True, True, True]),
+        ({"NCCL_IB_DISABLE": "1"}, [False, False, False]),
+        ({"NCCL_IB_HCA": "mlx5_1"}, [True, True, True]),
+        ({"NCCL_IB_HCA": "=mlx5_1"}, [True, True, False]),
+        ({"NCCL_IB_HCA": "mlx4,mlx5:2"}, [False, True, False]),
+        ({"NCCL_IB_HCA": "^=mlx5_1:1"}, [False, True, True]),
+    ],
+)
+def test_the_nccl_settings_select_the_ports(environment, expected):
+    assert [uses_port(name, environment) for name in ("mlx5_1:1", "mlx5_1:2", "mlx5_10:1")] == expected
+
+
 def test_a_node_with_the_library_but_no_driver_is_queried_only_once(nvml):
     hardware = Hardware({}, None, CommandRunner(), 120)
     for error in (DRIVER_NOT_LOADED, UNKNOWN):
@@ -96,6 +135,7 @@ def test_a_check_that_survives_sigkill_does_not_block_the_agent(monkeypatch):
         ("AAA", Selection(None, 2), "01"),
         ("AAA", Selection("2, 0,-1,1"), "20"),
         ("AAA", Selection("MIG-1"), ""),
+        ("AAA", Selection("MIG-GPU-2abc/1/0"), "2"),
         ("ABA", Selection("GPU-1"), "1"),
         ("ABA", Selection("1"), ""),
         ("ABA", Selection("1", is_bus_order=True), "1"),
@@ -104,7 +144,7 @@ def test_a_check_that_survives_sigkill_does_not_block_the_agent(monkeypatch):
 )
 def test_only_gpus_that_certainly_belong_to_the_workers_are_selected(models, selection, expected):
     gpus = [Gpu(f"GPU-{index}abc", model) for index, model in enumerate(models)]
-    assert "".join(gpu.uuid[4] for gpu in select(gpus, selection)) == expected
+    assert "".join(gpu.uuid[4:5] for gpu in select(gpus, selection)) == expected
 
 
 def test_a_port_fails_only_if_it_was_active_and_stays_down(tmp_path, monkeypatch):
@@ -119,11 +159,12 @@ def test_a_port_fails_only_if_it_was_active_and_stays_down(tmp_path, monkeypatch
     monkeypatch.setattr("procguard.agent.checks.hardware.INFINIBAND_DIR", tmp_path)
     commands, waits = CommandRunner(), []
     commands.sleep = sleep
-    hardware = Hardware({}, None, commands, 120, lambda: sum(waits))
-    for adapter in ("down", "flapping", "removed", "unreadable"):
+    hardware = Hardware({"NCCL_IB_HCA": "^storage"}, None, commands, 120, lambda: sum(waits))
+    for adapter in ("down", "flapping", "removed", "storage", "unreadable"):
         set_state(adapter, "4: ACTIVE")
     set_state("unused", "1: DOWN")
     assert (statuses(hardware.check_ports()), waits) == (["ok"] * 4 + ["unknown"], [])
+    set_state("storage", "1: DOWN")
     set_state("down", "1: DOWN")
     set_state("flapping", "2: INIT")
     shutil.rmtree(tmp_path / "removed")
