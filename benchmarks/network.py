@@ -38,6 +38,8 @@ WARMUP_STEPS, STEPS_PER_TURN = 3, 2
 STATE_COPIES = 3
 """The weights and AdamW's two moments."""
 TIME_RATIO, GRADIENT_COPIES, STALL_RATIO, LOSS_DIFFERENCE_PPM = 0.85, 1.05, 1.2, 100.0
+COMPILED_TIME_RATIO = 1.05
+MODES = ("plain", "fsdp", "compiled")
 
 
 class Job:
@@ -127,7 +129,9 @@ def measure(
     difference_ppm = abs(ours.loss / theirs.loss - 1) * 1e6
     report.targets += [
         Target.at_most(
-            f"{mode}: step time relative to PyTorch", TIME_RATIO, median(ours.step_s) / median(theirs.step_s)
+            f"{mode}: step time relative to PyTorch",
+            COMPILED_TIME_RATIO if mode == "compiled" else TIME_RATIO,
+            median(ours.step_s) / median(theirs.step_s),
         ),
         Target.at_most(
             f"{mode}: gradient copies per direction", GRADIENT_COPIES, median(ours.sent_bytes) / size
@@ -143,7 +147,7 @@ def measure(
 
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
-@click.option("--mode", "modes", type=click.Choice(["plain", "fsdp"]), multiple=True, help="Default: both.")
+@click.option("--mode", "modes", type=click.Choice(MODES), multiple=True, help="Default: all.")
 @click.option("--mib", type=click.IntRange(4), default=48, show_default=True, help="Size of the gradients.")
 @click.option("--batch", type=click.IntRange(1), default=512, show_default=True, help="Samples per rank.")
 @click.option("--mbit", type=click.FloatRange(1), help="Link rate. Default: the gradients per backward pass.")
@@ -169,14 +173,16 @@ def main(
     with ExitStack() as stack:
         directory, link = stack.enter_context(tempfile.TemporaryDirectory()), Link(stack)
         stack.enter_context(Forked()).start(run_lighthouse, link, directory)
-        for mode in modes or ("plain", "fsdp"):
+        for mode in modes or MODES:
             setup = Setup("none", mode, mib, batch, directory)
             backward_s = backward_times(setup, link)
             rate = mbit * 1e6 / 8 if mbit else gradient_bytes(mib) / median(backward_s)
             link.limit(rate)
             report.cases.append(Case.of(f"backward, {mode}", PROCESSES, [each * 1000 for each in backward_s]))
             report.cases.append(Case.of(f"link, {mode}", PROCESSES, [rate * 8 / 1e6], unit="Mbit/s"))
-            measure(report, setup, link, rate, libraries, turns)
+            measure(
+                report, setup, link, rate, ["torch", "procguard"] if mode == "compiled" else libraries, turns
+            )
     report.show(as_json)
 
 

@@ -50,6 +50,14 @@ class Trainer(NamedTuple):
     manager: Any = None
 
 
+class Layers(torch.nn.Sequential):
+    def forward(self, inputs: Any) -> Any:
+        """Inside DDP, ``torch.compile`` would skip a ``forward`` that belongs to PyTorch."""
+        for layer in self:
+            inputs = layer(inputs)
+        return inputs
+
+
 def gradient_bytes(mib: int) -> int:
     return max(1, mib // LAYER_MIB) * LAYER_MIB << 20
 
@@ -77,7 +85,7 @@ def _alone(setup: Setup, model: Any, node: int, rank: int) -> Trainer:
 
 def _torch(setup: Setup, model: Any, node: int, rank: int) -> Trainer:
     _connect(setup, "all", node * RANKS + rank, NODES * RANKS)
-    if setup.mode == "plain":
+    if setup.mode != "fsdp":
         model = DistributedDataParallel(model, gradient_as_bucket_view=True)
     else:
         _shard(model, init_device_mesh("cpu", (NODES, RANKS), mesh_dim_names=("replicate", "shard")))
@@ -159,7 +167,9 @@ def serve(setup: Setup, link: Link, index: int, orders: Any) -> None:
     ]
     for layer in layers:
         torch.nn.init.normal_(layer.weight, std=WIDTH**-0.5)
-    trainer = LIBRARIES[setup.library](setup, torch.nn.Sequential(*layers), node, rank)
+    trainer = LIBRARIES[setup.library](setup, Layers(*layers), node, rank)
+    if setup.mode == "compiled":  # Inductor gets the same graphs, and has nothing to fuse in this model
+        trainer = trainer._replace(model=torch.compile(trainer.model, backend="aot_eager"))
     torch.manual_seed(1 + index)
     inputs, targets = torch.randn(2, setup.batch, WIDTH)
     while True:

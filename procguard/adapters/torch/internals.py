@@ -16,7 +16,7 @@ import traceback
 import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache
 from itertools import filterfalse, repeat
@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _pytree
 from torch.utils.data import _utils
 
@@ -54,6 +55,46 @@ version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 """Returns a counter that in-place operations on a tensor increment."""
 buffers_of: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """Returns a module's own buffers by name, without the cost of ``Module.__getattr__``."""
+
+
+class GraphSplittingModule(torch.nn.Module):
+    """Makes ``torch.compile`` split this module's graph into buckets, as it does for PyTorch's DDP.
+
+    A single graph would return all gradients together, at the end of the backward pass.
+    """
+
+    bucket_bytes_cap = 0
+    """Dynamo reads this attribute of the active DDP module. 0 leaves the graph whole."""
+
+    def split_graphs(self, bucket_bytes: float) -> None:
+        from torch._dynamo.eval_frame import skip_code
+
+        # Dynamo looks for a DDP module as it enters a frame, so it must begin to trace below ``__call__``.
+        # ``torch.compiler.disable`` would break the graph of a compiled function that calls this module.
+        skip_code(GraphSplittingModule.__call__.__code__)
+        self.bucket_bytes_cap = max(int(bucket_bytes), dist._DEFAULT_FIRST_BUCKET_BYTES)
+
+    @contextmanager
+    def splitting_graphs(self) -> Iterator[None]:
+        """Split the graphs of a framework that calls the wrapped module directly."""
+        ddp: Any = DistributedDataParallel
+        before = ddp._active_ddp_module
+        ddp._active_ddp_module = self if self.bucket_bytes_cap else before
+        try:
+            yield
+        finally:
+            ddp._active_ddp_module = before
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        # Dynamo would try to compile any helper that this frame calls, including ``splitting_graphs``.
+        ddp: Any = DistributedDataParallel
+        if torch.compiler.is_dynamo_compiling() or not self.bucket_bytes_cap or ddp._active_ddp_module:
+            return super().__call__(*args, **kwargs)
+        ddp._active_ddp_module = self
+        try:
+            return super().__call__(*args, **kwargs)
+        finally:
+            ddp._active_ddp_module = None
 
 
 def stream_ids(device: torch.device) -> Iterator[int]:

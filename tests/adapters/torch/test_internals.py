@@ -55,6 +55,20 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert {name: names for name, names in found.items() if names} == {}
 
 
+def test_dynamo_splits_the_graph_of_a_module_that_poses_as_ddp():
+    class Net(internals.GraphSplittingModule):
+        def forward(self, inputs):
+            return self.layers(inputs)
+
+    net, graphs = Net(), []
+    net.layers = nn.Sequential(nn.Linear(512, 512), nn.Linear(512, 512))
+    net.split_graphs(1)
+    torch.compile(net, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)(
+        torch.ones(512)
+    )
+    assert len(graphs) == 2
+
+
 def test_in_place_copies_increment_the_version():
     targets = [torch.zeros(2), torch.zeros(3)]
     before = internals.version_of(targets[1])

@@ -71,7 +71,7 @@ class WholeReplicaOptions(NamedTuple):
     """Whether to overlap communication with the backward pass."""
 
 
-class DistributedDataParallel(nn.Module):
+class DistributedDataParallel(internals.GraphSplittingModule):
     """Averages gradients across replicas during ``backward``.
 
     Rank i averages with rank i of every other replica. Gradients are not averaged within a replica, because
@@ -143,6 +143,8 @@ class DistributedDataParallel(nn.Module):
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self._install_hooks()
+        if self._overlaps and not self._is_sharded:
+            self.split_graphs(self._bucket_bytes())
         loop_of(manager).models.add(manager, self, self._norms)
 
     def _install_hooks(self) -> None:
@@ -376,16 +378,18 @@ class DistributedDataParallel(nn.Module):
         for bucket in self._buckets:
             bucket.begin()
 
+    def _bucket_bytes(self) -> float:
+        if not self._spans_replica:
+            return self._bucket_cap_bytes
+        total_bytes: int = sum(local(each).nbytes for each in self._averaged.tensors)
+        return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
+
     def _new_buckets(self) -> list[Bucket]:
         parameters = sorted(self._averaged.tensors, key=lambda each: self._units.get(id(each), -1))
         ranks = 1 if self._local_group is None else self._local_group.size()
-        cap_bytes = self._bucket_cap_bytes
-        if self._spans_replica:
-            total_bytes = sum(local(each).nbytes for each in parameters)
-            cap_bytes = min(cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
         num_extras = num_extras_needed(self._finite, self._order, ranks)
         buckets = buckets_of(
-            parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._spans_replica, num_extras
+            parameters, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_bytes(), self._spans_replica, num_extras
         )
         if self._spans_replica:
             pad(buckets, ranks)
