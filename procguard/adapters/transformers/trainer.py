@@ -410,6 +410,7 @@ class ProcGuardTrainer(BaseTrainer):
         self.current_gradient_accumulation_steps: float = len(self._batches)
         with (
             self._reducer.no_sync() if self._remaining_batches else nullcontext(),
+            self._reducer.splitting_graphs(),
             self.using_inputs(self._generated.pop(0)) if self._generated else nullcontext(),
             self._collectives.watching(self.accelerator, has_peers=self.manager.has_peers),
         ):
