@@ -17,6 +17,8 @@ from datetime import timedelta
 from math import inf
 from typing import NamedTuple
 
+from procguard.snapshots.mirrors.schedule import Pace
+
 OVERHEAD = 0.03
 """The fraction of training time that may be spent on snapshots."""
 RETRY_S = 60.0
@@ -100,6 +102,7 @@ class Schedule:
             self._start_mirrors()
         self._last = Plan()
         self._costs: deque[float] = deque(maxlen=COST_WINDOW_SIZE)
+        self._pace, self._copy_s = Pace(overhead), 0.0
         self._voted_at = self._copied_at = saved_at
         self._due_at = saved_at + self._interval_s
 
@@ -108,8 +111,12 @@ class Schedule:
         every = self._checkpoint_every
         return every.total_seconds() if isinstance(every, timedelta) else inf
 
-    def record_snapshot_cost(self, cost_s: float) -> None:
-        """Record how much training time the last snapshot took."""
+    def record_snapshot_cost(self, cost_s: float, copy_s: float = 0.0) -> None:
+        """Record how much training time the last snapshot certainly took, and how long its copy lasted.
+
+        A background copy also slows the step, for example by occupying the PCIe bus. ``Pace`` measures that.
+        """
+        self._copy_s = copy_s
         self._costs.append(cost_s)
 
     def request_checkpoint(self) -> None:
@@ -125,6 +132,9 @@ class Schedule:
         ``is_writer`` is whether this replica is the one that writes the job's checkpoints.
         """
         self._voted_at = now
+        self._pace.step_ended(now)
+        if self._last.copy_to is not None:
+            self._pace.copy_ended(self._copy_s)
         if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
             self.request_checkpoint()
         if self._snapshot_every is not None:
@@ -132,6 +142,7 @@ class Schedule:
         else:
             cost_s = sum(self._costs) / max(1, len(self._costs))
             skip_snapshot = cost_s > self._overhead * (now - self._copied_at)
+            skip_snapshot |= not self._pace.allows_copy(now, self._copy_s)
         return Vote(skip_snapshot, is_writer and now >= self._due_at)
 
     def decide(self, agreed: Vote) -> Plan:
@@ -168,6 +179,7 @@ class Schedule:
             self.buffers = [*(each for each in self.buffers if each != copy_to), copy_to]
             self._unallocated.discard(copy_to)
             self._copied_at = self._voted_at
+            self._pace.copy_began(self._voted_at)
         if write_checkpoint:
             self._buffer_being_saved, self._due_at = copy_to, self._voted_at + self._interval_s
         self._last = Plan(buffer_to_release, copy_to, write_checkpoint, mirror, drop_mirrors)

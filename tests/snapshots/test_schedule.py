@@ -17,14 +17,14 @@ from procguard.snapshots.schedule import OVERHEAD, RETRY_S, Schedule
 NEVER = timedelta(days=1)
 
 
-def snapshot_steps(cost_s, step_s=1.0, steps=1000):
+def snapshot_steps(cost_s, step_s=1.0, steps=1000, copy_s=0.0, slowdown_s=0.0):
     """Simulate training with snapshots that take ``cost_s``. Return their steps and the total time."""
     schedule, now, taken = Schedule([0, 1], None, NEVER, 0.0), 0.0, []
     for step in range(1, steps + 1):
         now += step_s
         if schedule.decide(schedule.vote(step, now, is_writer=True)).copy_to is not None:
-            schedule.record_snapshot_cost(cost_s)
-            now += cost_s
+            schedule.record_snapshot_cost(cost_s, copy_s)
+            now += cost_s + slowdown_s
             taken.append(step)
     return taken, now
 
@@ -38,6 +38,19 @@ def test_expensive_snapshots_use_between_half_and_all_of_the_overhead_budget(cos
     taken, total_s = snapshot_steps(cost_s)
     # The first two snapshots are always taken, so they do not count toward the budget.
     assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD
+
+
+@pytest.mark.parametrize("slowdown_s", [0.05, 0.2, 0.8])
+def test_a_background_copy_is_charged_what_it_adds_to_the_step_although_the_host_never_blocks(slowdown_s):
+    taken, total_s = snapshot_steps(0.0, copy_s=0.9, slowdown_s=slowdown_s)
+    # The first snapshots allocate the buffers and measure the cost.
+    assert OVERHEAD / 2 < (len(taken) - 3) * slowdown_s / total_s <= OVERHEAD
+
+
+def test_a_long_background_copy_that_slows_nothing_is_skipped_only_to_measure_a_step_without_it():
+    taken, _ = snapshot_steps(0.0, copy_s=0.9)
+    assert 940 < len(taken) < 1000
+    assert all(step in taken or step + 1 in taken for step in range(1, 1000))
 
 
 def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_writer():

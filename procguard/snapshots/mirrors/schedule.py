@@ -35,13 +35,14 @@ class _Copy(NamedTuple):
 
 
 class Pace:
-    """Spaces copies so that they slow training by at most ``OVERHEAD``.
+    """Spaces copies so that they slow training by at most the fraction ``overhead``.
 
     A copy competes with training for the network and the CPU to a degree that only measurement shows. Its
     cost is how much longer its steps took than *quiet* steps, during which nothing was copied.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, overhead: float = OVERHEAD) -> None:
+        self._overhead = overhead
         self._quiet: deque[float] = deque(maxlen=QUIET_STEPS)
         self._copies: deque[_Copy] = deque(maxlen=COPIES)
         self._overlapping: list[float] | None = None
@@ -77,7 +78,7 @@ class Pace:
         """Return whether the next copy may begin. ``last_copy_s`` is the duration of this rank's last one."""
         if now < self._retry_at:
             return False
-        copies, budget_s = [*self._copies], OVERHEAD * (now - self._began_at)
+        copies, budget_s = [*self._copies], self._overhead * (now - self._began_at)
         if self._overlapping and not self._is_first:
             copies.append(_Copy(len(self._overlapping), sum(self._overlapping), last_copy_s))
         # A copy cannot cost more than it lasts, so short copies need no quiet steps.
