@@ -145,6 +145,7 @@ class Snapshotter:
         """The value of ``_num_votes`` at the last successful step. It makes the IDs of snapshots unique."""
         self._cost_s: float | None = None
         """How long the last snapshot delayed training. None if its buffer was used for the first time."""
+        self._copy_s = 0.0
         self._writes = DiskWrites(self.directory, options.keep_checkpoints)
         self._disk = self._writes.status
 
@@ -301,7 +302,7 @@ class Snapshotter:
             else:
                 self._own_vote = self._own_vote._replace(copy_failed=True)
             if self._cost_s is not None:
-                self._schedule.record_snapshot_cost(self._cost_s + time.perf_counter() - began)
+                self._schedule.record_snapshot_cost(self._cost_s + time.perf_counter() - began, self._copy_s)
         self._writes.release_live_tensors()
         self._volatile.update(_changed(self._versions))
         self._versions = []
@@ -489,7 +490,7 @@ class Snapshotter:
         mirroring: Mirroring | None,
     ) -> None:
         """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
-        began = time.thread_time()
+        began, began_at = time.thread_time(), time.perf_counter()
         copy.run()
         if changed := _changed(versions):
             raise CheckpointError(f"{changed[0]!r} changed while it was copied")
@@ -498,6 +499,7 @@ class Snapshotter:
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
+        self._copy_s = (self._cost_s or 0.0) + time.perf_counter() - began_at
         if self._cost_s is not None and copy.uses_cpu:  # a background copy competes with training for CPU
             self._cost_s += time.thread_time() - began
         if mirroring is not None:
