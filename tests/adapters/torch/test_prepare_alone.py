@@ -316,6 +316,31 @@ def test_several_optimizers_match_plain_pytorch_after_discarded_steps_and_a_resu
     torch.testing.assert_close(train(6, failures=[4]), train(6, uses_prepare=False), rtol=0, atol=0)
 
 
+def test_step_all_matches_plain_pytorch_through_a_discarded_step_without_a_backup(monkeypatch):
+    def optimizers_of(net):
+        first, *others = net.parameters()
+        return [torch.optim.SGD(others, 0.1, momentum=0.9), torch.optim.Adam([first], 0.01)]
+
+    monkeypatch.delattr("procguard.adapters.torch.wrappers.updates.Backup")
+    net, reference, commits = Net(), Net(), []
+    manager, model, optimizers, _ = prepare(net, optimizers_of(net), None)
+    with closing(SimpleNamespace(close=manager.shutdown)):
+        for number in manager.steps(3):
+            model.zero_grad()
+            loss_of(model, [number]).backward()
+            if len(commits) == 1:
+                manager.report_error(RuntimeError("injected"))
+            commits.append(optimizers[0].step_all())
+    optimizers = optimizers_of(reference)
+    for number in range(3):
+        reference.zero_grad()
+        loss_of(reference, [number]).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    assert commits == [True, False, True, True]
+    torch.testing.assert_close(net.state_dict(), reference.state_dict(), rtol=0, atol=0)
+
+
 def test_two_optimizers_can_each_iterate_over_the_same_micro_batches_in_one_step():
     nets = [Net(1), Net(2)]
     sgds = [torch.optim.SGD(each.parameters(), 0.1) for each in nets]

@@ -172,6 +172,13 @@ class PreparedOptimizer(Optimizer):
                 model.end_failed_step()
         return super().step(closure)
 
+    def step_all(self) -> bool:
+        """Step all optimizers of the ``prepare`` call in order, and return whether the step committed.
+
+        This commits before the first update, so it needs no copy of the state for a rollback.
+        """
+        return self._prepared_step.step_all()
+
     def _optimized_models(self) -> Collection[Any]:
         models = self._prepared_step.models
         return models if len(models) == 1 else [each for each in models if each in self._ddp_wrappers()]

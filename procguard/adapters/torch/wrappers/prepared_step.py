@@ -40,6 +40,8 @@ class PreparedStep:
         self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
         self.optimizers: list[Any] = []
         self._updates = Updates(optimizers)
+        self._deferred: list[Callable[[], None]] | None = None
+        """During ``step_all``, the updates that wait for the commit."""
         self._duplicates = duplicates
         self._checks_lr_decay = sampler is not None
         self._mismatches = 0
@@ -55,7 +57,11 @@ class PreparedStep:
         manager, index = self._manager, self.optimizers.index(optimizer)
         if not self.has_updates:
             self.discovered.before_update()
-        if self._updates.record_step(index):
+        is_last = self._updates.record_step(index)
+        if self._deferred is not None:
+            self._deferred.append(update)
+            return False
+        if is_last:
             return self._commit(update)
         if self._updates.counts[index] > UPDATES_MAX:
             raise UsageError(
@@ -69,14 +75,23 @@ class PreparedStep:
         update()
         return True
 
+    def step_all(self) -> bool:
+        self._deferred = updates = []
+        try:
+            for optimizer in self.optimizers:
+                optimizer.step()
+        finally:
+            self._deferred = None
+        return self._commit(*updates)
+
     def end(self) -> None:
         if self.has_updates and self._manager.is_in_step():
-            self._commit(lambda: None)
+            self._commit()
 
     def roll_back(self) -> None:
         self._updates.end(committed=False)
 
-    def _commit(self, last_update: Callable[[], None]) -> bool:
+    def _commit(self, *updates: Callable[[], None]) -> bool:
         manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
         epoch, committed = 0 if sampler is None else sampler.epoch, False
         try:
@@ -90,7 +105,8 @@ class PreparedStep:
             self._check_mismatch()
             return False
         loop_of(manager).models.on_commit()
-        last_update()
+        for update in updates:
+            update()
         epochs = 0 if sampler is None else sampler.epoch - epoch
         for index, optimizer in enumerate(self.optimizers):
             optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 
@@ -19,21 +18,13 @@ from procguard.adapters.torch.model.parameter_groups import local_tensors
 class Backup:
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._tensors: list[torch.Tensor] = []
-        self._copies: list[torch.Tensor] = []
-        self._state: list[tuple[Any, dict[str, Any]]] = []
-        self._groups: list[dict[str, Any]] = []
-
-    def take(self) -> None:
-        optimizer = self._optimizer
         self._state = [(key, dict(values)) for key, values in optimizer.state.items()]
         self._groups = [dict(group) for group in optimizer.param_groups]
         values = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
         values += [each for _, state in self._state for each in state.values()]
         tensors = local_tensors([each for each in values if isinstance(each, torch.Tensor)])
         self._tensors = [each.detach() for each in tensors]
-        if _layout(self._tensors) != _layout(self._copies):
-            self._copies = [torch.empty_like(each) for each in self._tensors]
+        self._copies = [torch.empty_like(each) for each in self._tensors]
         _copy(self._copies, self._tensors)
 
     def restore(self) -> None:
@@ -48,28 +39,24 @@ class Updates:
     """Counts the ``step()`` calls of each optimizer since the last commit, and can roll them back."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        self._backups = [Backup(each) for each in optimizers]
+        self._optimizers = optimizers
         self.counts: Counter[int] = Counter()
-        self._applied: list[int] = []
+        self._backups: dict[int, Backup] = {}
+        """Freed at the end of each step, so that the next step's activations can use the memory."""
 
     def record_step(self, index: int) -> bool:
         self.counts[index] += 1
-        return len(self.counts) == len(self._backups)
+        return len(self.counts) == len(self._optimizers)
 
     def back_up(self, index: int) -> None:
-        if index not in self._applied:
-            self._backups[index].take()
-            self._applied.append(index)
+        if index not in self._backups:
+            self._backups[index] = Backup(self._optimizers[index])
 
     def end(self, *, committed: bool) -> None:
         # Roll back in reverse order, because optimizers may share parameters.
-        for index in () if committed else reversed(self._applied):
+        for index in () if committed else reversed(self._backups):
             self._backups[index].restore()
-        self.counts, self._applied = Counter(), []
-
-
-def _layout(tensors: list[torch.Tensor]) -> list[tuple[object, ...]]:
-    return [(each.shape, each.dtype, each.device) for each in tensors]
+        self.counts, self._backups = Counter(), {}
 
 
 def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
