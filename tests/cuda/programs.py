@@ -16,7 +16,7 @@ import torch._dynamo
 import torch.distributed as dist
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import ProcessGroupGloo, prepare
 from procguard.adapters.torch.gradients import ddp
@@ -90,10 +90,25 @@ def train_step(model, optimizer, loader, scaler=None):
     return committed
 
 
-def prepared(net, mode, **options):
+class Stream(IterableDataset):
+    position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            yield self.position % SAMPLES
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def prepared(net, mode, streams=False, **options):
     model = distribute(net, mode)
     sgd, scheduler = optimizer_of(model)
-    loader = DataLoader(range(SAMPLES), BATCH)
+    loader = DataLoader(Stream() if streams else range(SAMPLES), BATCH)
     options["pg"] = ProcessGroupGloo() if dist.get_backend() == "gloo" else None
     return prepare(model, sgd, loader, scheduler, global_batch_size=GLOBAL_BATCH, **options)
 
@@ -144,8 +159,9 @@ def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
     return result
 
 
-def with_checkpoints(mode, steps, dies_at=None):
+def with_checkpoints(mode, steps, dies_at=None, pinning_fails=False):
     """Resume from the newest checkpoint, if any, and train."""
+    variable("pinning_fails").value = pinning_fails
     is_resumed = Path("checkpoints").exists()
     dist.barrier()
     manager, model, optimizer, loader = prepared(
@@ -309,6 +325,27 @@ def peak_memory(mode, is_native=False):
     if not is_native:
         manager.shutdown()
     return {"peaks": peaks, "weights": sum(weights(net))}
+
+
+def two_optimizers(style):
+    """Return the bytes of device memory at the peak of a steady step and after it, and the weights."""
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(*(torch.nn.Linear(64, 64, bias=False) for _ in range(8))).cuda()
+    optimizers = [torch.optim.AdamW(part.parameters()) for part in (net[:-1], net[-1])]
+    if style != "native":
+        manager, net, optimizers, _ = prepare(net, optimizers, None, min_replica_size=2)
+    for _ in range(3):
+        torch.cuda.synchronize()
+        torch.cuda.reset_peak_memory_stats()
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+        net(torch.ones(2, 64, device="cuda")).square().mean().backward()
+        for step in [optimizers[0].step_all] if style == "step_all" else [each.step for each in optimizers]:
+            step()
+    result = {"peak": torch.cuda.max_memory_allocated(), "after": torch.cuda.memory_allocated()}
+    if style != "native":
+        manager.shutdown()
+    return result | {"weights": weights(net)}
 
 
 def run(programs, args):

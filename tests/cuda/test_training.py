@@ -83,6 +83,27 @@ def test_a_steady_state_step_has_one_host_sync_and_one_collective_per_gradient_b
         assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
 
 
+def test_a_stream_adds_four_host_syncs_for_its_position_and_four_for_its_state(job):
+    for result in job.run("costs", 2, 1, mode="plain", streams=True):
+        expected = [[1 + 4 * exchanges, result["buckets"] + exchanges] for exchanges in (1, 2)]
+        assert all(each in expected for each in result["steps"][-3:]), result
+
+
+def test_snapshots_use_pageable_memory_if_cuda_cannot_pin_it(job):
+    job.run("with_checkpoints", mode="plain", steps=2, pinning_fails=True)
+    results = job.run("with_checkpoints", mode="plain", steps=3)
+    assert results[0]["first"] == 2 and "could not pin" in job.logs()
+    assert_weights(results, 3)
+
+
+@pytest.mark.parametrize(("style", "moment"), [("step", "after"), ("step_all", "peak")])
+def test_two_optimizers_keep_no_copy_between_steps_and_step_all_takes_none(job, style, moment):
+    (native,) = job.run("two_optimizers", 1, 1, style="native")
+    for result in job.run("two_optimizers", 2, 1, style=style):
+        assert result[moment] <= 1.1 * native[moment]
+        assert result["weights"] == pytest.approx(native["weights"], abs=1e-6)
+
+
 def test_the_outlier_check_adds_no_host_sync_and_no_collective(job):
     for result in job.run("costs", 2, 1, mode="plain", check_outliers=True):
         assert result["steps"][-3:] == [[1, result["buckets"]]] * 3

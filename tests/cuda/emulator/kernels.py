@@ -181,6 +181,8 @@ def _host_needs_values(operator, tensors):
 
 
 def _run_operator(operator, *args, **kwargs):
+    if error := _runtime.cudaGetLastError():  # like C10_CUDA_KERNEL_LAUNCH_CHECK
+        raise RuntimeError(f"CUDA error {error}")
     tensors = _tensors_in([args, kwargs])
     if operator.__name__.startswith("_foreach") and len({each.device for each in tensors}) > 1:
         # As in aten/src/ATen/native/cuda/Foreach*.cu, fall back to the loop that is registered for CPUs.

@@ -24,6 +24,7 @@ using emulator::Stream;
 extern "C" {
 std::atomic<long> host_synchronizations{0};
 std::atomic<long> interpreter_exits{0};
+std::atomic<long> pinning_fails{0};
 }
 
 struct CUevent_st {
@@ -280,7 +281,10 @@ cudaError_t cudaFree(void* pointer) { return release(pointer); }
 
 cudaError_t cudaFreeHost(void* pointer) { return release(pointer); }
 
-cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) { return remember(pointer, bytes, cudaMemoryTypeHost); }
+cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
+  if (pinning_fails) return last_error = cudaErrorMemoryAllocation;
+  return remember(pointer, bytes, cudaMemoryTypeHost);
+}
 
 cudaError_t cudaHostUnregister(void* pointer) { return forget(pointer); }
 

@@ -6,6 +6,7 @@ import logging
 import mmap
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -68,6 +69,9 @@ class Buffer:
         runtime = torch.cuda.cudart()
         if status := int(runtime.cudaHostRegister(whole.data_ptr(), whole.numel(), 0)):
             _log.warning("Snapshots are slower, because CUDA could not pin their memory (error %d)", status)
+            # CUDA keeps the error until the next kernel launch reads it. PyTorch has no call that clears it.
+            with suppress(RuntimeError):
+                torch.ones(1, device="cuda")
             return
         self._unpin = unpin = weakref.finalize(self, lambda: runtime.cudaHostUnregister(whole.data_ptr()))
         unpin.atexit = False
