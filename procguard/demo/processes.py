@@ -97,7 +97,7 @@ class Processes:
         self._ranks = ranks
         self._proactive = proactive
         self._seed = seed
-        self._environ = _environment(directory)
+        self._environ = tagged_environment(directory)
         self._helpers: list[HelperProcess] = []
         self.replica_processes: list[ReplicaProcess] = []
         self._lighthouse: subprocess.Popen[bytes] | None = None
@@ -216,12 +216,7 @@ class Processes:
         )
 
     def close(self) -> None:
-        deadline = time.monotonic() + KILL_TIMEOUT_S
-        while (remaining := tagged_processes(str(self.directory))) and time.monotonic() < deadline:
-            for process in remaining:
-                with suppress(psutil.Error):  # the process may have already exited
-                    process.kill()
-            time.sleep(0.02)
+        kill_tagged(self.directory)
         for helper in self._helpers:
             helper.close()
         for rank_process in self.replica_processes:
@@ -251,6 +246,16 @@ def tagged_processes(tag: str) -> list[psutil.Process]:
     ]
 
 
+def kill_tagged(directory: Path) -> None:
+    """Kill the processes that have inherited ``tagged_environment(directory)``."""
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while (remaining := tagged_processes(str(directory))) and time.monotonic() < deadline:
+        for process in remaining:
+            with suppress(psutil.Error):  # the process may have already exited
+                process.kill()
+        time.sleep(0.02)
+
+
 def free_port() -> int:
     """Return a port N such that N and N + 1 are free. A lighthouse sends notifications on port N + 1."""
     for port in random.sample(PORTS, len(PORTS)):
@@ -263,7 +268,7 @@ def free_port() -> int:
     )
 
 
-def _environment(directory: Path) -> dict[str, str]:
+def tagged_environment(directory: Path) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(CLEARED_PREFIXES)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
     return {**inherited, RUN_TAG_ENV_VAR: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}
