@@ -61,6 +61,9 @@ SUBCOMMANDS = {
     "reload": Subcommand(_GUARD, "reload", "Reload a guard's configuration file."),
     "report": Subcommand(_FAILURES, "report", "Write a failure report."),
     "restart": Subcommand(_GUARD, "restart", "Restart a guard's workers."),
+    "selftest": Subcommand(
+        "procguard.selftest.command", "selftest", "Test training and recovery on this machine's GPUs."
+    ),
     "slurm": Subcommand(
         "procguard.slurm.cli", "slurm", "Run and restart replica groups as separate Slurm jobs."
     ),

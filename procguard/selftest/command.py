@@ -1,0 +1,119 @@
+"""The ``procguard selftest`` entry point: runs the checks, and prints their table."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TextIO
+
+import click
+import msgspec
+
+from procguard.errors import UsageError
+from procguard.selftest.job import Job, JobFailed
+from procguard.selftest.records import PLAIN, REPLICAS, WORLD, Machine, Plan
+from procguard.selftest.results import Row
+from procguard.selftest.scenario import run_scenario
+from procguard.selftest.storage import check_storage
+from procguard.snapshots.storage.locations import locate
+from procguard.system.text import printable, table
+
+MACHINE = "machine"
+CLEANUP_S = 10
+LOG_LINES_SHOWN = 20
+
+
+@click.command()
+@click.option("--checkpoint-dir", metavar="DIR", help="Also test this directory or bucket URL.")
+@click.option(
+    "--compile-backend",
+    type=click.Choice(["inductor", "aot_eager", "none"]),
+    help="The backend of torch.compile.  [default: inductor on GPUs, aot_eager on CPUs]",
+)
+@click.option(
+    "--timeout",
+    type=click.IntRange(CLEANUP_S + 1),
+    default=300,
+    show_default=True,
+    metavar="S",
+    help="Seconds allowed in total.",
+)
+@click.option(
+    "--json",
+    "report",
+    type=click.File("w", lazy=False),
+    help="Write the results, versions, devices and logs to this file.",
+)
+def selftest(
+    *, checkpoint_dir: str | None, compile_backend: str | None, timeout: int, report: TextIO | None
+) -> None:
+    """Test training and recovery on this machine's GPUs, or else on its CPUs.
+
+    Trains a small transformer as one world and as two replicas, while it kills, freezes and preempts their
+    workers. Compares the weights, the step time and the memory with plain PyTorch.
+
+    CUDA_VISIBLE_DEVICES selects the GPUs. Exits with code 1 if a check fails.
+    """
+    if find_spec("torch") is None:
+        raise UsageError(
+            "procguard selftest needs PyTorch; install: python -m pip install 'procguard[torch]'"
+        )
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up on SIGTERM as on Ctrl-C
+    began_at = time.monotonic()
+
+    def show(text: str) -> None:
+        click.echo(f"[{time.monotonic() - began_at:3.0f} s] {text}", err=True)
+
+    rows, machine = [], Machine({}, [])
+    if checkpoint_dir:
+        show(f"Testing {checkpoint_dir}")
+        rows += check_storage(locate(checkpoint_dir))
+    with TemporaryDirectory(prefix="procguard-selftest-", ignore_cleanup_errors=True) as directory:
+        jobs = {
+            name: Job(Path(directory, str(number)), began_at + timeout - CLEANUP_S)
+            for number, name in enumerate((MACHINE, PLAIN, WORLD, REPLICAS))
+        }
+        show("Looking for GPUs")
+        try:
+            machine = jobs[MACHINE].describe_machine()
+        except JobFailed as error:
+            rows.append(Row(MACHINE, "devices", "failed", str(error)))
+        else:
+            rows += _train(jobs, machine, compile_backend, show)
+        logs = {name: job.log() for name, job in jobs.items()}
+    failed = {row.subject for row in rows if row.status == "failed"}
+    for name in sorted(failed & logs.keys()):
+        show("\n".join([f"{name}: the log ends with", *logs[name].splitlines()[-LOG_LINES_SHOWN:]]))
+    cells = [["SUBJECT", "CHECK", "STATUS", "DETAIL"], *([*map(printable, row)] for row in rows)]
+    click.echo("\n".join(table(cells, indent="")), err=report is not None and report.name == "<stdout>")
+    if report:
+        checks = [row._asdict() for row in rows]
+        json.dump(
+            {"ok": not failed, **msgspec.to_builtins(machine), "checks": checks, "logs": logs},
+            report,
+            indent=2,
+        )
+    if failed:
+        sys.exit(1)
+
+
+def _train(
+    jobs: dict[str, Job], machine: Machine, backend: str | None, show: Callable[[str], None]
+) -> list[Row]:
+    gpus = machine.gpus[: machine.workers]
+    backend = backend or ("inductor" if gpus else "aot_eager")
+    devices = f"{len(gpus)} x {', '.join(sorted(set(gpus)))}" if gpus else "CPUs (PyTorch finds no GPU)"
+    summary = (
+        f"{machine.workers} workers on {devices}, {'NCCL' if len(gpus) > 1 else 'Gloo'}, compiler: {backend}"
+    )
+    show(f"Using {summary}")
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(gpus)))))
+    plan = Plan(PLAIN, machine, visible, backend)
+    return [Row(MACHINE, "devices", "ok", summary), *run_scenario(jobs, plan, show)]

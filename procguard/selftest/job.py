@@ -1,0 +1,113 @@
+"""Runs one job of the self-test in its own directory, and reads the journal of its workers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from procguard.demo.processes import kill_tagged, tagged_environment
+from procguard.errors import ProcGuardError
+from procguard.selftest.records import (
+    JOURNAL_FILE,
+    MACHINE_FILE,
+    PLAIN,
+    PLAN_FILE,
+    REPLICAS,
+    Commit,
+    Machine,
+    Plan,
+)
+from procguard.system.helper_process import HelperProcess, describe_exit
+
+TRAINER = "procguard.selftest.trainer"
+PROGRESS_TIMEOUT_S = 10
+"""By default, a frozen world restarts only after 10 minutes."""
+POLL_S = 0.1
+WAIT_SHARE = 0.5
+"""The share of the whole time that one wait may take, so that a hung job leaves time for the other jobs."""
+LOG_CHARS_KEPT = 50_000
+
+
+class JobFailed(ProcGuardError):
+    """A job has exited unexpectedly, or has run out of time."""
+
+
+class Job:
+    def __init__(self, directory: Path, deadline: float) -> None:
+        self._directory, self._deadline = directory, deadline
+        self._log, self._journal = directory / "log", directory / JOURNAL_FILE
+        self._wait_s = WAIT_SHARE * (deadline - time.monotonic())
+        directory.mkdir()
+        self._log.touch()
+        self._journal.touch()
+        self.commits: list[Commit] = []
+
+    def describe_machine(self) -> Machine:
+        with self._running([TRAINER], {}):
+            self.wait_for_exit(0)
+        return msgspec.json.decode((self._directory / MACHINE_FILE).read_bytes(), type=Machine)
+
+    @contextmanager
+    def training(self, plan: Plan) -> Iterator[None]:
+        """Start or resume the job, and kill what remains of it at the end of the block."""
+        (self._directory / PLAN_FILE).write_bytes(msgspec.json.encode(plan))
+        workers = plan.machine.workers
+        environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) > 1 else ""}
+        if workers > 2:
+            environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
+        launcher = ["procguard.agent", "--checkpoint-dir=checkpoints"]
+        options = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={workers}"]
+        if plan.mode == PLAIN:
+            launcher = ["torch.distributed.run"]
+        elif plan.mode == REPLICAS:
+            options = ["--replicas=2", f"--nproc-per-node={workers // 2}"]
+        elif plan.timed_from is None:
+            options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")
+        with self._running([*launcher, *options, "--module", TRAINER], environment):
+            yield
+
+    def latest(self) -> list[Commit]:
+        """Return each worker's last commit, in the order of the workers."""
+        by_worker = {each.worker: each for each in self.commits}
+        return [by_worker[worker] for worker in sorted(by_worker)]
+
+    def last_step(self) -> int:
+        return max((each.step for each in self.commits), default=0)
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        deadline = min(self._deadline, time.monotonic() + self._wait_s)
+        while True:
+            code = self.launcher.poll()
+            lines = self._journal.read_bytes().split(b"\n")[len(self.commits) : -1]
+            self.commits += [msgspec.json.decode(line, type=Commit) for line in lines]
+            if condition():
+                return
+            if code is not None:
+                raise JobFailed(f"the job {describe_exit(code)}")
+            if time.monotonic() > deadline:
+                raise JobFailed("the job ran out of time; on a busy machine, raise --timeout")
+            time.sleep(POLL_S)
+
+    def wait_for_exit(self, code: int) -> None:
+        self.wait(lambda: self.launcher.returncode == code)
+
+    def log(self) -> str:
+        return self._log.read_text(errors="replace")[-LOG_CHARS_KEPT:]
+
+    @contextmanager
+    def _running(self, command: list[str], environment: dict[str, str]) -> Iterator[None]:
+        directory = self._directory
+        # A killed job leaves temporary files. The jobs also share the compiler's cache there.
+        environment = tagged_environment(directory) | environment | {"TMPDIR": str(directory.parent)}
+        with self._log.open("ab") as log:
+            helper = HelperProcess(*command, stdout=log, stderr=log, cwd=directory, env=environment)
+        self.launcher = helper.process
+        try:
+            yield
+        finally:
+            kill_tagged(directory)
+            helper.close()

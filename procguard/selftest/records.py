@@ -1,0 +1,43 @@
+"""What the command and its workers exchange, through JSON files in a job's working directory."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+PLAIN, WORLD, REPLICAS = "plain PyTorch", "one world", "two replicas"
+PLAN_FILE, JOURNAL_FILE, MACHINE_FILE = "plan.json", "journal.jsonl", "machine.json"
+
+
+class Machine(Struct):
+    versions: dict[str, str | None]
+    gpus: list[str]
+
+    @property
+    def workers(self) -> int:
+        """An even number, because the two replicas must have the same size."""
+        return max(2, len(self.gpus) // 2 * 2)
+
+
+class Plan(Struct):
+    mode: str
+    machine: Machine
+    visible_gpus: str
+    compile_backend: str
+    timed_from: int | None = None
+    """The step at which the measurements begin. If None, the job trains slowly until it is stopped."""
+
+
+class Commit(Struct):
+    """One worker has completed a step."""
+
+    worker: int
+    pid: int
+    at: float
+    """``time.monotonic()``, which is comparable across the processes of one machine."""
+    step: int
+    has_all_workers: bool
+    fingerprint: list[float]
+    phase: str = ""
+    """At the end of a measurement, "eager" or "compiled". The remaining fields are its results."""
+    step_s: float = 0.0
+    peak_bytes: int = 0

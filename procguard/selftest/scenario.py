@@ -1,0 +1,127 @@
+"""The order of the self-test's jobs and faults.
+
+Each mode first trains through the faults, the last of which is a preemption. Plain PyTorch then trains past
+the step that either mode has reached. Finally, both modes resume, and time the same steps as plain PyTorch.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+
+from msgspec.structs import replace
+
+from procguard.exit_codes import STOPPED
+from procguard.selftest.job import Job, JobFailed
+from procguard.selftest.records import PLAIN, REPLICAS, WORLD, Commit, Plan
+from procguard.selftest.results import FREEZE, KILL, KILL_ALL, PREEMPTION, Fault, Row, judge_cost, judge_fault
+
+STEPS_BETWEEN_FAULTS = 5
+CHECKS = ("eager", "compiled", KILL, FREEZE, KILL_ALL, PREEMPTION)
+
+
+def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None]) -> Iterator[Row]:
+    trials = [_Trial(mode, jobs[mode], plan.machine.workers, show) for mode in (WORLD, REPLICAS)]
+    for trial in trials:
+        trial.inject_faults(plan)
+    plan = replace(plan, timed_from=max(job.last_step() for job in jobs.values()) + STEPS_BETWEEN_FAULTS)
+    show(f"{PLAIN}: reference weights and step time")
+    plain = jobs[PLAIN]
+    try:
+        with plain.training(plan):
+            plain.wait_for_exit(0)
+    except JobFailed as error:
+        if any(each.phase for each in plain.commits):
+            yield Row(PLAIN, "compiled", "skipped", f"torch.compile fails without ProcGuard: {error}")
+        else:
+            yield Row(PLAIN, "eager", "failed", str(error))
+        plan = replace(plan, compile_backend="none")
+    for trial in trials:
+        trial.resume_and_measure(plan)
+        yield from trial.rows(plain.commits)
+
+
+class _Trial:
+    """One mode's job. Its first error ends it."""
+
+    def __init__(self, mode: str, job: Job, workers: int, show: Callable[[str], None]) -> None:
+        self._mode, self._job, self._workers, self._show = mode, job, workers, show
+        self._faults: list[Fault] = []
+        self._error: Row | None = None
+        self._check, self._stopped_at = "", 0.0
+
+    def inject_faults(self, plan: Plan) -> None:
+        job = self._job
+        self._begin("start")
+        with self._training(plan):
+            self._await_all_workers(STEPS_BETWEEN_FAULTS)
+            for name, inject in ((KILL, self._kill), (FREEZE, self._freeze), (KILL_ALL, self._kill_all)):
+                self._begin(name)
+                self._faults.append(fault := Fault(name, len(job.commits)))
+                inject()
+                self._await_all_workers(job.last_step() + STEPS_BETWEEN_FAULTS)
+                self._await_all_workers(job.last_step() + 2)  # a wrong optimizer state affects later steps
+                fault.end = len(job.commits)
+            self._begin(PREEMPTION)
+            self._faults.append(Fault(PREEMPTION, len(job.commits)))
+            job.launcher.terminate()
+            job.wait_for_exit(STOPPED)
+            self._stopped_at = time.monotonic()
+
+    def resume_and_measure(self, plan: Plan) -> None:
+        if self._error:
+            return
+        assert plan.timed_from is not None
+        job, preemption = self._job, self._faults[-1]
+        self._show(f"{self._mode}: resume")
+        preemption.idle_s = time.monotonic() - self._stopped_at
+        with self._training(plan):
+            self._await_all_workers(plan.timed_from)
+            preemption.end = len(job.commits)
+            for phase in ("eager",) if plan.compile_backend == "none" else ("eager", "compiled"):
+                self._begin(phase)
+                job.wait(lambda: any(each.phase == self._check for each in job.commits))
+            job.wait_for_exit(0)
+
+    def rows(self, reference: list[Commit]) -> list[Row]:
+        mode, commits = self._mode, self._job.commits
+        rows = [Row(mode, check, "skipped", "not measured") for check in CHECKS]
+        rows += [judge_cost(mode, phase, commits, reference) for phase in ("eager", "compiled")]
+        rows += [judge_fault(mode, fault, commits, reference) for fault in self._faults if fault.end]
+        rows += [self._error] if self._error else []
+        return list({row.check: row for row in rows}.values())  # the last row of each check
+
+    @contextmanager
+    def _training(self, plan: Plan) -> Iterator[None]:
+        try:
+            with self._job.training(replace(plan, mode=self._mode)):
+                yield
+        except (JobFailed, ProcessLookupError) as error:
+            self._error = Row(self._mode, self._check, "failed", str(error))
+
+    def _begin(self, check: str) -> None:
+        self._check = check
+        self._show(f"{self._mode}: {check}")
+
+    def _await_all_workers(self, step: int) -> None:
+        job = self._job
+        job.wait(
+            lambda: sum(each.has_all_workers and each.step >= step for each in job.latest()) == self._workers
+        )
+
+    def _kill(self) -> None:
+        os.kill(self._job.latest()[-1].pid, signal.SIGKILL)
+
+    def _kill_all(self) -> None:
+        for each in self._job.latest():
+            os.kill(each.pid, signal.SIGKILL)
+
+    def _freeze(self) -> None:
+        pid = self._job.latest()[0].pid
+        os.kill(pid, signal.SIGSTOP)
+        if self._mode == REPLICAS:  # in one world, the launcher replaces the worker
+            self._job.wait(lambda: not self._job.latest()[-1].has_all_workers)
+            os.kill(pid, signal.SIGCONT)

@@ -1,0 +1,147 @@
+"""One worker of the self-test. In a directory without a plan, it only describes the machine."""
+
+from __future__ import annotations
+
+import os
+import platform
+import resource
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
+
+import procguard
+from procguard.adapters.torch import Checkpointer, ProcessGroupGloo, job_rank, prepare
+from procguard.selftest.records import (
+    JOURNAL_FILE,
+    MACHINE_FILE,
+    PLAN_FILE,
+    REPLICAS,
+    WORLD,
+    Commit,
+    Machine,
+    Plan,
+)
+from procguard.selftest.workload import Workload
+
+WARMUP_STEPS, PHASE_STEPS = 5, 45
+PAUSE_S = 0.25
+"""Limits how many steps a survivor takes during a restart, because the reference must repeat them."""
+
+
+class Phases:
+    """Selects the eager or the compiled model for each step, and writes the journal."""
+
+    def __init__(self, plan: Plan, workload: Workload, model: Any) -> None:
+        self._plan, self._workload, self._model = plan, workload, model
+        self._compiled: Any = None
+        self._timed_from = sys.maxsize // 2 if plan.timed_from is None else plan.timed_from
+        self._began_at = 0.0
+        self.steps = self._timed_from + PHASE_STEPS * (1 if plan.compile_backend == "none" else 2)
+
+    def loss(self, step: int, tokens: torch.Tensor) -> Any:
+        if self._compiled is None and step >= self._timed_from + PHASE_STEPS:
+            self._compiled = torch.compile(self._model, backend=self._plan.compile_backend)
+        return (self._model if self._compiled is None else self._compiled)(tokens.to(self._workload.device))
+
+    def committed(self, step: int, *, has_all_workers: bool = True) -> None:
+        commit = Commit(job_rank(), os.getpid(), time.monotonic(), step, has_all_workers, [])
+        if step > self._timed_from:
+            position = (step - self._timed_from) % PHASE_STEPS
+            if position == WARMUP_STEPS:
+                self._began_at, _ = self._measure()
+            if position:
+                return
+            ended_at, commit.peak_bytes = self._measure()
+            commit.step_s = (ended_at - self._began_at) / (PHASE_STEPS - WARMUP_STEPS)
+            commit.phase = "eager" if self._compiled is None else "compiled"
+        commit.fingerprint = self._workload.fingerprint()
+        with open(JOURNAL_FILE, "ab") as journal:
+            journal.write(msgspec.json.encode(commit) + b"\n")
+        if self._plan.timed_from is None:
+            time.sleep(PAUSE_S)
+
+    def _measure(self) -> tuple[float, int]:
+        """Return the time and the peak memory, which on a GPU is the peak since the last call."""
+        if not self._plan.machine.gpus:
+            return time.monotonic(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+        torch.cuda.synchronize()
+        peak_bytes = torch.cuda.max_memory_allocated()
+        torch.cuda.reset_peak_memory_stats()
+        return time.monotonic(), peak_bytes
+
+
+def _train_world(plan: Plan, workload: Workload) -> None:
+    dist.init_process_group("nccl" if len(plan.machine.gpus) > 1 else "gloo")
+    model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
+    phases, optimizer = Phases(plan, workload, model), workload.optimizer
+    checkpointer = Checkpointer(model=model, optimizer=optimizer) if plan.mode == WORLD else None
+    for step in range(checkpointer.step if checkpointer else 0, phases.steps):
+        optimizer.zero_grad()
+        phases.loss(step, workload.batch(step, dist.get_rank())).backward()
+        optimizer.step()
+        phases.committed(step + 1)
+        if checkpointer:
+            checkpointer.end_step()
+    if checkpointer:
+        checkpointer.close()
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def _train_replica(plan: Plan, workload: Workload) -> None:
+    manager, model, optimizer, loader = prepare(
+        workload.model,
+        workload.optimizer,
+        DataLoader(TensorDataset(workload.tokens), workload.batch_size),
+        global_batch_size=plan.machine.workers * workload.batch_size,
+        min_replica_size=1 if plan.timed_from is None else 2,
+        pg=ProcessGroupGloo() if len(plan.machine.gpus) == 1 else None,
+    )
+    phases = Phases(plan, workload, model)
+    for step in manager.steps(phases.steps):
+        optimizer.zero_grad()
+        batches = loader.micro_batches()
+        for (tokens,) in batches:
+            (phases.loss(step, tokens) / len(batches)).backward()
+        if optimizer.step():
+            phases.committed(manager.current_step(), has_all_workers=manager.num_participants() == 2)
+    manager.shutdown()
+
+
+def _describe() -> Machine:
+    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    versions = {
+        "procguard": procguard.__version__,
+        "python": platform.python_version(),
+        "system": platform.platform(),
+        "torch": str(torch.__version__),
+        "cuda": torch.version.cuda,
+        "nccl": ".".join(map(str, torch.cuda.nccl.version())) if count and dist.is_nccl_available() else None,
+    }
+    return Machine(versions, [torch.cuda.get_device_name(index) for index in range(count)])
+
+
+def main() -> None:
+    if not Path(PLAN_FILE).exists():
+        Path(MACHINE_FILE).write_bytes(msgspec.json.encode(_describe()))
+        return
+    plan, device = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=Plan), torch.device("cpu")
+    if gpus := len(plan.machine.gpus):
+        if gpus == 1:  # it was hidden from the launcher, which does not let replicas share a GPU
+            os.environ["CUDA_VISIBLE_DEVICES"] = plan.visible_gpus
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % gpus)
+        torch.cuda.set_device(device)
+        torch.set_float32_matmul_precision("highest")  # some containers default to TF32
+    train = _train_replica if plan.mode == REPLICAS else _train_world
+    train(plan, Workload(device, plan.machine.workers))
+
+
+if __name__ == "__main__":
+    main()

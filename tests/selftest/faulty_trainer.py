@@ -1,0 +1,11 @@
+"""The self-test's trainer, with a bug in ProcGuard: heals and resumes drop the optimizer's state."""
+
+from __future__ import annotations
+
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.setup import healed_parts
+from procguard.selftest import trainer
+
+if __name__ == "__main__":
+    ModelState.load_optimizer = healed_parts.load_optimizer_state = lambda *_: None
+    trainer.main()

@@ -1,0 +1,94 @@
+"""``procguard selftest``: how it judges a journal and a directory, and complete runs on CPUs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from procguard.demo.processes import tagged_processes
+from procguard.selftest import storage
+from procguard.selftest.records import REPLICAS, WORLD, Commit
+from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
+from procguard.snapshots.storage.local import LocalStorage
+from tests.harness.waiting import until
+from tests.selftest.running import command, selftest
+
+
+def commits(steps, began_at=0.0, factor=1.0, **fields):
+    return [Commit(0, 0, began_at + n, step, True, [step * factor], **fields) for n, step in enumerate(steps)]
+
+
+@pytest.mark.parametrize(
+    ("mode", "fault", "first_step", "factor", "status", "detail"),
+    [
+        (WORLD, KILL, 2, 1.00001, "ok", "2, weights match"),
+        (WORLD, KILL, 4, 1.01, "failed", "0, weights differ at step 4"),
+        (WORLD, KILL, 1, 1, "failed", "3, training started over"),
+        (WORLD, KILL, 5, 1, "failed", "0, plain PyTorch did not reach step 7"),
+        (WORLD, PREEMPTION, 3, 1, "failed", "1, expected none"),
+        (REPLICAS, KILL, 3, 1, "failed", "1, expected none"),
+        (REPLICAS, KILL_ALL, 3, 1, "ok", "1, weights match"),
+    ],
+)
+def test_a_recovery_must_keep_the_progress_and_the_weights(mode, fault, first_step, factor, status, detail):
+    journal = commits([1, 2, 3]) + commits(range(first_step, first_step + 3), 10, factor)
+    row = judge_fault(mode, Fault(fault, 3, 6, idle_s=3), journal, commits(range(1, 7)))
+    assert row == (mode, fault, status, f"pause 5.0 s, steps repeated: {detail}")
+
+
+def test_costs_are_relative_to_plain_pytorch():
+    own = commits([9], phase="eager", step_s=0.3, peak_bytes=11 << 20)
+    plain = commits([9], phase="eager", step_s=0.2, peak_bytes=10 << 20)
+    expected = "step 1.50x (300 ms), memory 1.10x (11 MiB), weights match"
+    assert judge_cost(WORLD, "eager", own, plain)[2:] == ("ok", expected)
+    assert judge_cost(WORLD, "compiled", own, plain).status == "skipped"
+
+
+def test_storage_must_be_writable_and_create_exclusively_and_is_left_as_it_was(tmp_path, monkeypatch):
+    def statuses(directory):
+        return [row.status for row in storage.check_storage(directory)]
+
+    monkeypatch.setattr(storage, "FILES_MAX", 1)
+    (file := tmp_path / "file").touch()
+    assert statuses(tmp_path) == ["ok", "ok"]
+    assert statuses(file) == ["failed", "failed"]
+    monkeypatch.setattr(LocalStorage, "create", lambda self, name, content: not self.put(name, content))
+    assert statuses(tmp_path) == ["ok", "failed"]
+    assert list(tmp_path.iterdir()) == [file]
+
+
+@pytest.mark.slow
+def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):
+    pytest.importorskip("torch")
+    (tmp_path / "stuck.py").write_text(
+        "import os, time\nif not os.fork():\n    os.setsid()\n    os.mkdir('started')\ntime.sleep(600)"
+    )
+    with subprocess.Popen(
+        command("stuck"), cwd=tmp_path, env=os.environ | {"TMPDIR": str(tmp_path)}
+    ) as process:
+        (started,) = until(lambda: list(tmp_path.glob("*/*/started")))
+        running = tagged_processes(str(started.parent))
+        process.send_signal(signal.SIGINT)
+    assert (process.returncode, len(running)) == (130, 2)
+    assert not tagged_processes(str(started.parent)) and not list(tmp_path.glob("procguard-*"))
+
+
+@pytest.mark.chaos
+@pytest.mark.long
+def test_all_checks_pass(tmp_path):
+    torch = pytest.importorskip("torch")
+    code, report = selftest(tmp_path, f"--checkpoint-dir={tmp_path}")
+    assert (code, report["versions"]["torch"]) == (0, torch.__version__)
+    assert [each["status"] for each in report["checks"]] == ["ok"] * 15
+
+
+@pytest.mark.chaos
+@pytest.mark.long
+def test_a_bug_in_resuming_and_a_bug_in_healing_each_fail_a_check(tmp_path):
+    pytest.importorskip("torch")
+    code, report = selftest(tmp_path, "--compile-backend=none", trainer="tests.selftest.faulty_trainer")
+    failed = {(each["subject"], each["check"]) for each in report["checks"] if each["status"] == "failed"}
+    assert code == 1 and {(WORLD, KILL), (REPLICAS, KILL)} <= failed
