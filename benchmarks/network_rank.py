@@ -50,7 +50,7 @@ class Trainer(NamedTuple):
     manager: Any = None
 
 
-class Layers(torch.nn.Sequential):
+class Layers(torch.nn.Sequential):  # type: ignore[misc]
     def forward(self, inputs: Any) -> Any:
         """Inside DDP, ``torch.compile`` would skip a ``forward`` that belongs to PyTorch."""
         for layer in self:

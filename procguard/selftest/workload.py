@@ -10,7 +10,7 @@ SIZES = {"cpu": (128, 16, 2), "cuda": (1024, 256, 16)}
 """The width, the sequence length and one worker's batch size."""
 
 
-class Transformer(nn.Module):
+class Transformer(nn.Module):  # type: ignore[misc]
     def __init__(self, width: int) -> None:
         super().__init__()
         self.embedding, self.head = nn.Embedding(VOCABULARY, width), nn.Linear(width, VOCABULARY)

@@ -67,11 +67,11 @@ class GraphSplittingModule(torch.nn.Module):
     """Dynamo reads this attribute of the active DDP module. 0 leaves the graph whole."""
 
     def split_graphs(self, bucket_bytes: float) -> None:
-        from torch._dynamo.eval_frame import skip_code
+        from torch._dynamo import eval_frame
 
         # Dynamo looks for a DDP module as it enters a frame, so it must begin to trace below ``__call__``.
         # ``torch.compiler.disable`` would break the graph of a compiled function that calls this module.
-        skip_code(GraphSplittingModule.__call__.__code__)
+        eval_frame.skip_code(GraphSplittingModule.__call__.__code__)
         self.bucket_bytes_cap = max(int(bucket_bytes), dist._DEFAULT_FIRST_BUCKET_BYTES)
 
     @contextmanager

@@ -55,6 +55,7 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert {name: names for name, names in found.items() if names} == {}
 
 
+@pytest.mark.filterwarnings("ignore")  # raised while the compiler is imported
 def test_dynamo_splits_the_graph_of_a_module_that_poses_as_ddp():
     class Net(internals.GraphSplittingModule):
         def forward(self, inputs):

@@ -76,7 +76,8 @@ class PreparedStep:
         return True
 
     def step_all(self) -> bool:
-        self._deferred = updates = []
+        updates: list[Callable[[], None]] = []
+        self._deferred = updates
         try:
             for optimizer in self.optimizers:
                 optimizer.step()
