@@ -21,6 +21,7 @@ from procguard.selftest.records import (
     Machine,
     Plan,
 )
+from procguard.selftest.results import matches
 from procguard.system.helper_process import HelperProcess, describe_exit
 
 TRAINER = "procguard.selftest.trainer"
@@ -33,7 +34,7 @@ LOG_CHARS_KEPT = 50_000
 
 
 class JobFailed(ProcGuardError):
-    """A job has exited unexpectedly, or has run out of time."""
+    """A job has exited unexpectedly, has diverged, or has run out of time."""
 
 
 class Job:
@@ -83,7 +84,8 @@ class Job:
         while True:
             code = self.launcher.poll()
             lines = self._journal.read_bytes().split(b"\n")[len(self.commits) : -1]
-            self.commits += [msgspec.json.decode(line, type=Commit) for line in lines]
+            for line in lines:
+                self._add(msgspec.json.decode(line, type=Commit))
             if condition():
                 return
             if code is not None:
@@ -97,6 +99,12 @@ class Job:
 
     def log(self) -> str:
         return self._log.read_text(errors="replace")[-LOG_CHARS_KEPT:]
+
+    def _add(self, commit: Commit) -> None:
+        # ProcGuard retires a replica that has diverged, so a wait for it would only run out of time.
+        if not all(matches(commit, each) for each in self.commits if each.step == commit.step):
+            raise JobFailed(f"two processes have different weights at step {commit.step}")
+        self.commits.append(commit)
 
     @contextmanager
     def _running(self, command: list[str], environment: dict[str, str]) -> Iterator[None]:

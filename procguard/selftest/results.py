@@ -33,6 +33,10 @@ class Fault:
     """How long a preempted job waited for the self-test to run it again."""
 
 
+def matches(commit: Commit, expected: Commit) -> bool:
+    return math.dist(commit.fingerprint, expected.fingerprint) < TOLERANCE * math.hypot(*expected.fingerprint)
+
+
 def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
     before, after = commits[: fault.first], commits[fault.first : fault.end]
     times = sorted(each.at for each in (before[-1], *after))
@@ -68,10 +72,10 @@ def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequ
 def _judge_weights(
     mode: str, check: str, detail: str, commits: Sequence[Commit], reference: Sequence[Commit]
 ) -> Row:
-    by_step = {each.step: each.fingerprint for each in reference}
+    by_step = {each.step: each for each in reference}
     for each in commits:
         if (expected := by_step.get(each.step)) is None:
             return Row(mode, check, "failed", f"{detail}, plain PyTorch did not reach step {each.step}")
-        if not math.dist(each.fingerprint, expected) < TOLERANCE * math.hypot(*expected):
+        if not matches(each, expected):
             return Row(mode, check, "failed", f"{detail}, weights differ at step {each.step}")
     return Row(mode, check, "ok", f"{detail}, weights match")
