@@ -52,6 +52,7 @@ class _Launcher:
     """The lease number at ``heard_at``."""
     host: str = ""
     command: str = ""
+    step: int = 0
     can_succeed: bool = False
     is_rank_fixed: bool = False
     rank: int | None = None
@@ -192,7 +193,7 @@ class NodeList:
             launcher = self._launchers[request.token] = _Launcher(now, self._number)
             self._counted_at = -inf
         self._ids.observe(request.epoch, request.host)
-        launcher.host, launcher.command = request.host, request.command
+        launcher.host, launcher.command, launcher.step = request.host, request.command, request.step
         # A launcher that gets no answers may take over, even though its requests arrive.
         launcher.heard_at, launcher.heard_number = now - request.silent_s, self._number
         launcher.can_succeed, launcher.is_rank_fixed = request.can_succeed, request.is_rank_fixed
@@ -213,11 +214,19 @@ class NodeList:
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
     ) -> str:
         other, unset = self._by_rank.get(rank), Incarnation(0, 0)
-        if other is not None and other.was_spare and grant and not self._has_trained(job_id, other):
+        if (
+            other is not None
+            and other.was_spare
+            and grant
+            and (self._is_ahead(job_id, launcher) or not self._has_trained(job_id, other))
+        ):
             grant = None  # a returning node may have the only state, so it gets a newer grant than the spare
         elif other is not None:
             is_replaced = grant is None and now - other.heard_at >= SILENT_S and now >= self._claims_until
-            if not is_replaced and (grant or unset) <= (other.grant or unset):
+            # A lighthouse that was cut off may have given the rank of a running replica to a spare.
+            is_running = other.step and now - other.heard_at < SILENT_S and not self._outcome(job_id, now)
+            would_lose_state = is_running and not (launcher.step or launcher.is_rank_fixed)
+            if would_lose_state or (not is_replaced and (grant or unset) <= (other.grant or unset)):
                 return clipped(f"node rank {rank} is already used by {other.host}")
         self._assign(launcher, rank, grant)
         return ""
@@ -301,6 +310,14 @@ class NodeList:
         return any(
             name in launch.members and launch.members[name].live for name in launch.nodes[rank].running
         )
+
+    def _is_ahead(self, job_id: str, launcher: _Launcher) -> bool:
+        """Return whether the job has gone back to a state that is still older than the launcher's."""
+        launch = self._launches.latest.get(job_id)
+        if launch is None or launch.previous_phase:  # the launcher's step may be of that phase
+            return False
+        record = launch.current_record()
+        return not record.is_final and launcher.step > record.step + 1
 
     def _has_trained(self, job_id: str, launcher: _Launcher) -> bool:
         """Return whether a worker on the launcher's host was in the last quorum."""

@@ -26,7 +26,7 @@ class Presence(IntEnum):
     """The sender is exiting because its script failed, which would also happen on a spare."""
 
 
-@optional_fields()
+@optional_fields("step")
 class NodeListRequest(NamedTuple):
     """A launcher's full state, which it repeats twice per second."""
 
@@ -56,6 +56,8 @@ class NodeListRequest(NamedTuple):
     """The highest epoch that the launcher has seen."""
     unnamed_nodes: UInt63 = 0
     """The job's maximum size, if only ``command`` can show that the launcher belongs to it. Otherwise 0."""
+    step: UInt63 = 0
+    """The newest step of a replica that is running, entirely on the launcher's node."""
 
 
 @optional_fields()

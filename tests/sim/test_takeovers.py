@@ -8,7 +8,6 @@ from itertools import pairwise
 import pytest
 
 from procguard.lighthouse.outcome.launch import MAIN_SILENCE_S
-from sim.jobs.hosted.invariants import HostedInvariants, Limitation
 from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, overlapping_plan_of, plan_of
 from sim.jobs.run import run_job
 
@@ -22,7 +21,7 @@ def trace_of(start, *faults, seed=1, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 214, 234, 452, 481, 1858])
+@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 214, 234, 452, 481, 1411, 1858])
 def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     plan = plan_of(seed)
     result = run_job(plan)
@@ -99,33 +98,13 @@ def test_a_launcher_that_starts_during_a_storage_outage_retries_and_joins():
     assert (trace.count("Input/output error. Retrying"), trace.count("EXITS with 0")) == (1, 2)
 
 
-PLANS_OF_LIMITATIONS = {
-    Limitation.SPARE_REPLACES_ONLY_COPY: JobPlan(
-        1,
-        nodes=2,
-        spares=2,
-        is_embedded=True,
-        shares_launch_id=True,
-        start=Start.DIRECTORY,
-        script=Script(steps=70),
-        faults=(
-            Fault(HostKind.SHRINK_BY_KILL, 40, target=5),
-            Fault(HostKind.CUT_WITH_STORAGE, 40, length_s=24.0),
-        ),
-    ),
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "known", [pytest.param(each, marks=limitation(f"See {each}."), id=each.name) for each in Limitation]
-)
-def test_the_invariants_hold_without_tolerating_a_known_limitation(known, monkeypatch):
-    plan = PLANS_OF_LIMITATIONS[known]
-    assert run_job(plan).violations == []
-    monkeypatch.setattr(HostedInvariants, "tolerated", HostedInvariants.tolerated - {known})
-    if violations := run_job(plan).violations:
-        pytest.fail(str(violations[0]))
+def test_a_node_that_returns_with_the_newest_state_gets_its_rank_back_from_a_spare_that_has_trained():
+    faults = Fault(HostKind.SHRINK_BY_KILL, 40, target=5), Fault(HostKind.CUT_WITH_STORAGE, 40, length_s=24.0)
+    trace = trace_of(Start.DIRECTORY, *faults, spares=2, script=Script(steps=70))
+    repeated = trace.partition("the job went back")[2]
+    assert "commits step 5\n" in repeated and "commits step 39\n" not in repeated
+    assert trace.count("EXITS with 0") == 3
 
 
 PREEMPTIBLE = Script(steps=40, save_every=3, start_s=8.0, stop_scope="group", stopped_exit_code=143)

@@ -48,7 +48,7 @@ from procguard.wire.messages import (
     UInt63,
     Welcome,
 )
-from procguard.wire.node_list_messages import NodeListAnswer
+from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
@@ -502,6 +502,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},
         Departure: {"is_main": None},
+        NodeListRequest: {"step": 0},
         GroupReport: {"is_signaled": False},
         wire.Obituary: {"step": 0},
         wire.Directive: {"loss": "", "observers": ()},

@@ -139,6 +139,7 @@ class Hosting:
         outcome: how the job has ended, or None.
         inherited_outcome: the outcome that a lighthouse left in the lease.
         error: why this launcher must exit, or None.
+        held_step: ``NodeListRequest.step``, which the node's loop sets.
     """
 
     def __init__(self, settings: Settings, directory: str, now: float) -> None:
@@ -149,6 +150,7 @@ class Hosting:
         self.outcome: OutcomeView | None = None
         self.inherited_outcome: OutcomeView | None = None
         self.error: ProcGuardError | None = None
+        self.held_step = 0
         self._settings, self._directory = settings, directory
         self._presence, self._suspensions = Presence.PRESENT, SuspensionDetector(now, 2.0)
         self._grant: Incarnation | None = None
@@ -475,6 +477,7 @@ class Hosting:
             max(0.0, now - self._contact_at) if self.answer else 0.0,
             self._epoch,
             0 if self.has_joined else settings.unnamed_nodes,
+            0 if self.rank is None else self.held_step,
         )
         visit = request._replace(presence=Presence.VISITING, rank=None)
         if self.address is not None:

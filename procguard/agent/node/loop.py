@@ -129,6 +129,7 @@ class NodeLoop:
     def _follow(self, hosting: HostingThread) -> bool:
         """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank."""
         state = hosting.state
+        state.held_step = self._machine.held_step
         self._machine.hosts_lighthouse = state.is_serving
         self._machine.awaits_recorded_success = state.awaits_recorded_success
         self._machine.has_successor = self._plan.is_rank_assigned and bool(

@@ -223,6 +223,12 @@ class NodeMachine:
         return (self._last_known.record if self._last_known else None) or OutcomeView()
 
     @property
+    def held_step(self) -> int:
+        """The newest step of a running replica whose whole state is on this node."""
+        running = [each.status.step or 0 for each in self._groups.values() if each.state is _State.RUNNING]
+        return max(running, default=0) if self._plan.max_nodes <= self._plan.replicas else 0
+
+    @property
     def has_started(self) -> bool:
         return any(group.starts for group in self._groups.values())
 

@@ -25,14 +25,11 @@ If only launchers that are cut off know that a successor repeats steps, ``last-c
 one of them has reached that successor. A node whose rank a spare has taken need not rejoin in place, but must
 still not hold the only copy. If no lighthouse has served for the quorum timeout, a replica may end with the
 only copy.
-
-ProcGuard violates these invariants in the cases of ``Limitation``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import Enum, auto
 from math import inf
 from typing import cast
 
@@ -58,20 +55,7 @@ SEAT_S = 3.0
 """The time in which a launcher that gets answers gives up a node rank that it has lost."""
 
 
-class Limitation(Enum):
-    """A known violation. It is tolerated, so that random jobs can still find the unknown ones.
-
-    Each has a strict expected failure in ``tests/sim/test_takeovers.py``. Remove it once that test passes.
-    """
-
-    SPARE_REPLACES_ONLY_COPY = auto()
-    """``last-copy``: a node that was cut off is stopped once a spare has its rank, even with the only copy of
-    the state."""
-
-
 class HostedInvariants(JobInvariants):
-    tolerated = frozenset(Limitation)
-
     def begin_launch(self, *, must_finish: bool) -> None:
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
@@ -161,17 +145,6 @@ class HostedInvariants(JobInvariants):
             )
         self._newest_id, self._newest_epoch = quorum_id.packed, quorum_id.epoch
         self._cluster.switch_to(lighthouse)
-
-    def configures(self, rank: Rank, quorum_id: int) -> None:
-        super().configures(rank, quorum_id)
-        if Limitation.SPARE_REPLACES_ONLY_COPY not in self.tolerated:
-            return
-        launcher = rank.agent.launcher
-        for attempt in self._attempts.values():
-            for each in attempt.ranks:
-                other = each.agent.launcher
-                is_rival = other is not launcher and other.node_rank == launcher.node_rank
-                attempt.is_terminating |= is_rival and each.started_at < rank.started_at
 
     def commits(self, rank: Rank, quorum_id: int) -> None:
         if (former := self._formers.get(quorum_id)) is not None:
