@@ -369,6 +369,7 @@ class Formation:
         if plan.source is None:
             return
         source = quorum.participants[plan.source]
+        self._state.cache_peer_state(None)  # an earlier fetch is outdated, and would double the memory
         try:
             with self._phases.during(Phase.HEAL):
                 stall = self._options.timeout * STALL_FRACTION

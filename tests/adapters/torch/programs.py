@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import time
+import weakref
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -343,6 +344,36 @@ def short_run(waits_for=0, dies=False):
         return str(error)
     manager.shutdown()
     return manager.current_step()
+
+
+def late_joiner():
+    """Replica 1 catches up. Return how many earlier states it still held at the start of each fetch."""
+    loaded, held = [], []
+    manager = Manager(
+        ProcessGroupGloo(),
+        lambda state: loaded.append(weakref.ref(state["w"])),
+        lambda: {"w": torch.ones(9)},
+        1,
+        use_async_quorum=False,
+    )
+    fetch = manager._transport.recv_checkpoint
+
+    def counting_fetch(*arguments):
+        held.append(len({id(each()) for each in loaded if each() is not None}))
+        return fetch(*arguments)
+
+    manager._transport.recv_checkpoint = counting_fetch
+    if replica():
+        assert manager.catch_up()
+        await_file(f"step {manager.current_step() + 1}")
+    while True:
+        manager.start_quorum()
+        manager.allreduce(torch.ones(1)).wait()
+        if manager.should_commit() and manager.num_participants() == 2:
+            manager.shutdown()
+            return held
+        Path(f"step {manager.current_step()}").touch()
+        time.sleep(0.02)
 
 
 def bad_sample(skips):
