@@ -127,6 +127,7 @@ PURE = {
     "lighthouse.quorum.rules",
     "lighthouse.quorum.requests",
     "lighthouse.rendezvous.formation",
+    "lighthouse.rendezvous.replacement",
     "lighthouse.rendezvous.requests",
     "lighthouse.rendezvous.run",
     "lighthouse.rendezvous.store",

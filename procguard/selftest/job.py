@@ -22,6 +22,7 @@ from procguard.selftest.records import (
     Plan,
 )
 from procguard.selftest.results import matches
+from procguard.system.decoding import resolved
 from procguard.system.helper_process import HelperProcess, describe_exit
 
 TRAINER = "procguard.selftest.trainer"
@@ -50,7 +51,7 @@ class Job:
     def describe_machine(self) -> Machine:
         with self._running([TRAINER], {}):
             self.wait_for_exit(0)
-        return msgspec.json.decode((self._directory / MACHINE_FILE).read_bytes(), type=Machine)
+        return msgspec.json.decode((self._directory / MACHINE_FILE).read_bytes(), type=resolved(Machine))
 
     @contextmanager
     def training(self, plan: Plan) -> Iterator[None]:
@@ -85,7 +86,7 @@ class Job:
             code = self.launcher.poll()
             lines = self._journal.read_bytes().split(b"\n")[len(self.commits) : -1]
             for line in lines:
-                self._add(msgspec.json.decode(line, type=Commit))
+                self._add(msgspec.json.decode(line, type=resolved(Commit)))
             if condition():
                 return
             if code is not None:

@@ -29,6 +29,7 @@ from procguard.selftest.records import (
     Plan,
 )
 from procguard.selftest.workload import Workload
+from procguard.system.decoding import resolved
 
 WARMUP_STEPS, PHASE_STEPS = 5, 45
 PAUSE_S = 0.25
@@ -132,7 +133,7 @@ def main() -> None:
     if not Path(PLAN_FILE).exists():
         Path(MACHINE_FILE).write_bytes(msgspec.json.encode(_describe()))
         return
-    plan, device = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=Plan), torch.device("cpu")
+    plan, device = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=resolved(Plan)), torch.device("cpu")
     if gpus := len(plan.machine.gpus):
         if gpus == 1:  # it was hidden from the launcher, which does not let replicas share a GPU
             os.environ["CUDA_VISIBLE_DEVICES"] = plan.visible_gpus

@@ -52,7 +52,7 @@ def of_kind(kind: str, name: str) -> Manifest:
 def settings_of_lighthouse() -> Any:
     _, *arguments = CONTAINERS["lighthouse.yaml"].command({})
     flags = lighthouse.make_context("procguard-lighthouse", arguments).params
-    del flags["owner"]  # internal to procguard-run, and not a setting
+    del flags["owner"], flags["job_public_key"]  # internal to procguard-run, and not settings
     return load_lighthouse_config(None, {name: flag for name, flag in flags.items() if "tick" not in name})
 
 

@@ -128,5 +128,6 @@ def _was_observed(location: Location) -> bool | None:
         directory = CheckpointDirectory(location)
         for step in directory.steps():
             with suppress(Damaged):
-                return LOOP_KEY in skeleton(directory.read(step)[0][0]).get("state", ())
+                parts = directory.parts(step)
+                return LOOP_KEY in skeleton(parts.read(parts.ranks[0])).get("state", ())
     return None

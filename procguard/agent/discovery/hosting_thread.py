@@ -26,8 +26,8 @@ from procguard.admin.query import Observer
 from procguard.agent.discovery import hosting
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.discovery.hosting import Hosting, Settings
-from procguard.agent.discovery.lease_key import LeaseKey
 from procguard.agent.plan import digest
+from procguard.client.lease_key import LeaseKey
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
 from procguard.lighthouse.lease import append_lease, free_space, read_lease, reserve_space
@@ -328,7 +328,8 @@ class HostingThread:
             if record is None:
                 newest = read_lease(directory, effect.known)
             else:
-                newest = append_lease(directory, replace(record, key=self._key.public_for(record)))
+                public = self._key.public_for(record, name=digest([record.launch, record.job]))
+                newest = append_lease(directory, replace(record, key=public))
             if newest is not None and newest.launch == self._settings.launch:
                 self._key.follow(directory, newest)
         except (OSError, ValueError, UsageError) as error:

@@ -17,8 +17,8 @@ from procguard.agent.discovery.embedded_lighthouse import (
 )
 from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
 from procguard.agent.discovery.hosting_thread import HostingThread
-from procguard.agent.discovery.lease_key import single_node_key
 from procguard.agent.plan import JobPlan, describe_launch, digest
+from procguard.client.lease_key import single_node_key
 from procguard.client.options import DEFAULT_JOB
 from procguard.env import LIGHTHOUSE_PORT, Address
 from procguard.errors import UsageError

@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 from contextlib import suppress
 
-from procguard.agent.plan import digest
 from procguard.client.job_key import PERMISSION_HINT, read_job_key, store_job_key
 from procguard.snapshots.storage.locations import Location
 from procguard.transport.zmq.job_keys import SINGLE_NODE, new_guest_key, new_job_key
@@ -42,12 +41,12 @@ class LeaseKey:
     def public(self) -> str:
         return self.keys.public if self.keys else ""
 
-    def public_for(self, record: LeaseRecord) -> str:
-        """Return the public key for a record that this launcher is about to write."""
+    def public_for(self, record: LeaseRecord, name: str) -> str:
+        """Return the public key for a record that this launcher is about to write. A new key gets ``name``."""
         last = self._last
         if self.is_final or (last is not None and (last.job, last.key) == (record.job, self.public)):
             return self.public
-        return self._proposed.setdefault(record.job, new_job_key(digest([record.launch, record.job]))).public
+        return self._proposed.setdefault(record.job, new_job_key(name)).public
 
     def follow(self, directory: Location, record: LeaseRecord) -> None:
         """Switch to the key of the newest record. Raises ``OSError``."""
