@@ -42,7 +42,7 @@ class LeaseKey:
         return self.keys.public if self.keys else ""
 
     def public_for(self, record: LeaseRecord, name: str) -> str:
-        """Return the public key for a record that this launcher is about to write. A new key gets ``name``."""
+        """Return the public key for a record that this launcher will write. A new key gets ``name``."""
         last = self._last
         if self.is_final or (last is not None and (last.job, last.key) == (record.job, self.public)):
             return self.public

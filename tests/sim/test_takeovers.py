@@ -194,3 +194,19 @@ def test_a_spare_takes_the_rank_of_a_lost_holder():
 def test_the_lighthouse_moves_only_if_it_is_unreachable_and_its_lease_lapses(kind, takeovers):
     trace = trace_of(Start.ADDRESS, Fault(kind, step=4, length_s=20.0), script=Script(steps=50))
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (takeovers, 2)
+
+
+SEEDS_OF_LIMITATIONS = {
+    33: "A replacement starts a new job while the nodes that are finishing the last one are frozen.",
+    2226: "A relaunch restarts its lighthouse after a storage fault.",
+    2591: "A late rank of a finished job is taken for a new training phase, so its node exits with 1.",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=limitation(why)) for seed, why in SEEDS_OF_LIMITATIONS.items()]
+)
+def test_a_launch_that_overlaps_with_the_end_of_a_job_violates_no_invariant(seed):
+    if violations := run_job(plan_of(seed)).violations:
+        pytest.fail(str(violations[0]))
