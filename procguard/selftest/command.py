@@ -43,12 +43,12 @@ LOG_LINES_SHOWN = 20
     default=300,
     show_default=True,
     metavar="S",
-    help="Seconds allowed in total.",
+    help=f"Seconds allowed in total, of which {CLEANUP_S} are reserved for cleaning up.",
 )
 @click.option(
     "--json",
     "report",
-    type=click.File("w", lazy=False),
+    type=click.File("a", lazy=False),  # an interrupted run leaves an earlier report intact
     help="Write the results, versions, devices and logs to this file.",
 )
 def selftest(
@@ -65,6 +65,8 @@ def selftest(
         raise UsageError(
             "procguard selftest needs PyTorch; install: python -m pip install 'procguard[torch]'"
         )
+    if checkpoint_dir == "":
+        raise UsageError("--checkpoint-dir is empty; pass a directory, or omit the option")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up on SIGTERM as on Ctrl-C
     began_at = time.monotonic()
 
@@ -75,6 +77,8 @@ def selftest(
     if checkpoint_dir:
         show(f"Testing {checkpoint_dir}")
         rows += check_storage(locate(checkpoint_dir))
+        for row in rows:
+            show(f"Storage {row.status}: {printable(row.detail)}")
     with TemporaryDirectory(prefix="procguard-selftest-", ignore_cleanup_errors=True) as directory:
         jobs = {
             name: Job(Path(directory, str(number)), began_at + timeout - CLEANUP_S)
@@ -94,6 +98,8 @@ def selftest(
     cells = [["SUBJECT", "CHECK", "STATUS", "DETAIL"], *([*map(printable, row)] for row in rows)]
     click.echo("\n".join(table(cells, indent="")), err=report is not None and report.name == "<stdout>")
     if report:
+        if os.path.isfile(report.name):
+            report.truncate(0)
         checks = [row._asdict() for row in rows]
         json.dump(
             {"ok": not failed, **msgspec.to_builtins(machine), "checks": checks, "logs": logs},

@@ -24,6 +24,8 @@ CONTENDERS = 8
 def check_storage(directory: Location) -> list[Row]:
     location = directory / f"procguard-selftest-{uuid4().hex[:8]}"
     storage, rows = storage_at(location, RETRY_S), []
+    ancestors = [location, *location.parents] if isinstance(location, Path) else []
+    created = [each for each in ancestors if not os.path.lexists(each)]
     try:
         for name, check in (("transfer", _transfer), ("lease", _contend)):
             try:
@@ -34,8 +36,8 @@ def check_storage(directory: Location) -> list[Row]:
         with suppress(OSError):
             for name in storage.names():
                 storage.delete(name)
-            if isinstance(location, Path):
-                location.rmdir()
+            for path in created:
+                path.rmdir()
     return rows
 
 

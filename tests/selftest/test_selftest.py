@@ -7,9 +7,11 @@ import signal
 import subprocess
 
 import pytest
+from click.testing import CliRunner
 
 from procguard.demo.processes import tagged_processes
 from procguard.selftest import storage
+from procguard.selftest.command import selftest as selftest_command
 from procguard.selftest.records import REPLICAS, WORLD, Commit
 from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
 from procguard.snapshots.storage.local import LocalStorage
@@ -92,3 +94,15 @@ def test_a_bug_in_resuming_and_a_bug_in_healing_each_fail_a_check(tmp_path):
     code, report = selftest(tmp_path, "--compile-backend=none", trainer="tests.selftest.faulty_trainer")
     failed = {(each["subject"], each["check"]) for each in report["checks"] if each["status"] == "failed"}
     assert code == 1 and {(WORLD, KILL), (REPLICAS, KILL)} <= failed
+
+
+def test_a_directory_that_did_not_exist_is_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr(storage, "FILES_MAX", 1)
+    assert [row.status for row in storage.check_storage(tmp_path / "new" / "run")] == ["ok", "ok"]
+    assert not any(tmp_path.iterdir())
+
+
+def test_a_usage_error_leaves_an_earlier_report_intact(tmp_path):
+    (report := tmp_path / "report.json").write_text("{}")
+    result = CliRunner().invoke(selftest_command, ["--json", str(report), "--timeout", "3"])
+    assert (result.exit_code, report.read_text()) == (2, "{}")
