@@ -7,11 +7,9 @@ import signal
 import subprocess
 
 import pytest
-from click.testing import CliRunner
 
 from procguard.demo.processes import tagged_processes
 from procguard.selftest import storage
-from procguard.selftest.command import selftest as selftest_command
 from procguard.selftest.records import REPLICAS, WORLD, Commit
 from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
 from procguard.snapshots.storage.local import LocalStorage
@@ -104,5 +102,5 @@ def test_a_directory_that_did_not_exist_is_removed(tmp_path, monkeypatch):
 
 def test_a_usage_error_leaves_an_earlier_report_intact(tmp_path):
     (report := tmp_path / "report.json").write_text("{}")
-    result = CliRunner().invoke(selftest_command, ["--json", str(report), "--timeout", "3"])
-    assert (result.exit_code, report.read_text()) == (2, "{}")
+    result = subprocess.run(command("", f"--json={report}", "--compile-backend=typo"), check=False)
+    assert (result.returncode, report.read_text()) == (2, "{}")

@@ -255,7 +255,8 @@ class HostingThread:
             _log.warning("Stopping the job at the request of %s", printable(answer.stop_request))
             self._stop_at = now + STOP_DELAY_S
             self.on_stop_request()
-        if now >= self._stop_at and not self._is_closed:
+        # A launcher without a handler is already exiting, and must still release the lease.
+        if now >= self._stop_at and callable(signal.getsignal(signal.SIGTERM)):
             self._stop_at = inf
             os.kill(os.getpid(), signal.SIGTERM)
 

@@ -107,6 +107,8 @@ class CustomOrder:
     def items(self, epoch: int, seed: int) -> Iterable[Any]:
         for each in sampler_chain(self.source):
             if isinstance(getattr(each, "generator", None), torch.Generator):
+                if hasattr(each, "set_epoch"):  # TRL's reseeds its generator only the first time for an epoch
+                    each.set_epoch(epoch)
                 each.generator.manual_seed(seed)
             if hasattr(each, "set_epoch"):
                 each.set_epoch(epoch)
