@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.setup import healed_parts
 from procguard.selftest import trainer
 
 if __name__ == "__main__":
-    ModelState.load_optimizer = healed_parts.load_optimizer_state = lambda *_: None
+    # A replica that starts late heals too, which would fail the self-test before its first kill.
+    if int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")):
+        ModelState.load_optimizer = healed_parts.load_optimizer_state = lambda *_: None
     trainer.main()
