@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import mmap
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from typing import Any
@@ -56,6 +56,9 @@ class Buffer:
                 self.frozen[chunk.key] = chunk
         self.chunks, self.memory = chunks, memoryview(memory)
 
+    def copy_of(self, keys: list[str], sources: Mapping[str, torch.Tensor]) -> Copy:
+        return Copy([self.views[key] for key in keys], [sources[key] for key in keys])
+
     def unmap(self) -> None:
         self._unpin()
         self.chunks, self.views = None, {}
@@ -78,15 +81,15 @@ class Buffer:
 
 
 class Copy:
-    """Pending copies of ``(target, source)`` tensor pairs. Any thread can call ``run`` to perform them.
+    """Pending copies from ``sources`` to ``targets``. Any thread can call ``run`` to perform them.
 
     A CUDA copy waits for the work that was queued on the current stream when this object was created. The
     sources must not change until ``run`` returns.
     """
 
-    def __init__(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
-        self._pairs = pairs
-        devices = {source.device for _, source in pairs if source.is_cuda}
+    def __init__(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+        self._targets, self._sources = targets, sources
+        devices = {source.device for source in sources if source.is_cuda}
         self._events = {device: torch.cuda.current_stream(device).record_event() for device in devices}
 
     @property
@@ -95,12 +98,12 @@ class Copy:
 
     def run(self) -> None:
         """Perform the copies, and block until they are complete."""
-        if self._pairs and not self._events:
+        if self._sources and not self._events:
             with torch.no_grad():
-                internals.copy_all(*zip(*self._pairs, strict=True))  # releases the GIL only once
+                internals.copy_all(self._targets, self._sources)  # releases the GIL only once
             return
         by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
-        for target, source in self._pairs:
+        for target, source in zip(self._targets, self._sources, strict=True):
             targets, sources = by_kind.setdefault((source.device, source.dtype), ([], []))
             targets.append(target)
             sources.append(source)
@@ -114,6 +117,22 @@ class Copy:
                     internals.copy_all(targets, sources, non_blocking=True)
         for device in self._events:
             _side_stream(device).synchronize()
+
+
+class Versions:
+    """Detects in-place changes of the tensors at ``keys``, which are read after training has continued."""
+
+    def __init__(self, keys: Iterable[str], tensors: Mapping[str, torch.Tensor]) -> None:
+        self._tensors = {key: tensors[key] for key in keys}
+        self._seen = {key: internals.version_of(each) for key, each in self._tensors.items()}
+
+    def has_changed(self, key: str) -> bool:
+        return key in self._seen and internals.version_of(self._tensors[key]) != self._seen[key]
+
+    def changed(self) -> list[str]:
+        if list(map(internals.version_of, self._tensors.values())) == list(self._seen.values()):
+            return []
+        return list(filter(self.has_changed, self._seen))
 
 
 @cache

@@ -6,7 +6,6 @@ import base64
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
-from itertools import repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -24,7 +23,6 @@ from procguard.snapshots.slots import DATA_START
 ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
-_new_tuple: Any = tuple.__new__
 _metadata_of = attrgetter("shape", "dtype", "layout", "is_meta")
 
 
@@ -45,17 +43,6 @@ class ShardSpec(NamedTuple):
     same_as: str | None
     """The key of an earlier tensor that shares this tensor's memory, as with tied weights."""
     is_frozen: bool = False
-
-
-class Source(NamedTuple):
-    """The live tensor that a snapshot copies from."""
-
-    tensor: torch.Tensor
-    """The tensor as it appears in the state. Its version counter reveals in-place changes."""
-    data: torch.Tensor
-    """The local shard of a DTensor, or else the tensor itself."""
-    is_trained: bool
-    """True for parameters and optimizer state, which normally change only in ``optimizer.step()``."""
 
 
 class _Sharding(NamedTuple):
@@ -83,7 +70,7 @@ class _Description(NamedTuple):
     """Equal for two state dicts only if they have the same description."""
     nodes: list[list[Any]]
     keys: list[str]
-    are_trained: list[bool]
+    trained: frozenset[str]
     shards: list[ShardSpec]
 
 
@@ -91,26 +78,29 @@ class Capture(NamedTuple):
     structure: Any
     """The state dict with placeholders instead of tensors, encoded as in ``procguard.snapshots.format``."""
     shards: list[ShardSpec]
-    sources: dict[str, Source]
+    tensors: dict[str, torch.Tensor]
+    """The live tensors by key, as they appear in the state. A version counter reveals an in-place change."""
+    data: dict[str, torch.Tensor]
+    """The local shard of each DTensor, or else the tensor itself."""
+    trained: frozenset[str]
+    """The keys of parameters and optimizer state, which normally change only in ``optimizer.step()``."""
 
 
 class Capturer:
-    """Captures the state dict of one rank. Tensor metadata is cached, because capturing blocks training."""
+    """Captures the state dict of one rank. Tensor metadata is cached, because capturing blocks training.
+
+    A result holds no new container per tensor. Thousands of them would cause full garbage collections.
+    """
 
     def __init__(self, model: ModelState, rank: int) -> None:
         self._model, self._only_this_rank = model, (rank,)
         self._shardings: dict[Any, _Sharding] = {}
         self._cache: dict[KeyPath, _CacheEntry] = {}
-        self._last = _Description(None, [], [], [], [])
+        self._last = _Description(None, [], [], frozenset(), [])
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
-        self._found: list[tuple[KeyPath, torch.Tensor, list[Any]]] = []
-        try:
-            structure = self._node(state, ())
-            paths, tensors, placeholders = zip(*self._found, strict=True) if self._found else ((), (), ())
-        finally:
-            self._found = []
+        structure, paths, tensors = self._traverse(state)
         data: Sequence[torch.Tensor] = tensors
         specs: Sequence[Any] = (None,) * len(tensors)
         if not {*map(type, tensors)} <= {*PLAIN_TENSOR_TYPES}:
@@ -125,11 +115,20 @@ class Capturer:
         signature = paths, metadata, specs, len(parameters), frozen, (aliases := _aliases(data))
         if signature != self._last.signature:
             self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True), aliases)
+            structure, _, _ = self._traverse(state)
         last = self._last
-        for placeholder, node in zip(placeholders, last.nodes, strict=True):
-            placeholder.extend(node)
-        sources = map(_new_tuple, repeat(Source), zip(tensors, data, last.are_trained, strict=True))
-        return Capture(structure, last.shards, dict(zip(last.keys, sources, strict=True)))
+        tensors_by_key, data_by_key = (dict(zip(last.keys, each, strict=True)) for each in (tensors, data))
+        return Capture(structure, last.shards, tensors_by_key, data_by_key, last.trained)
+
+    def _traverse(self, state: dict[str, Any]) -> tuple[Any, list[KeyPath], list[torch.Tensor]]:
+        """Return the structure and the tensors. The structure is right if the last description still is."""
+        self._paths: list[KeyPath] = []
+        self._tensors: list[torch.Tensor] = []
+        self._placeholders = iter(self._last.nodes)
+        try:
+            return self._node(state, ()), self._paths, self._tensors
+        finally:
+            self._tensors = []
 
     def _node(self, value: Any, path: KeyPath) -> Any:
         kind = type(value)
@@ -170,10 +169,9 @@ class Capturer:
         return ["ndarray", self._tensor(tensor, path), dtype.str, list(value.shape)]
 
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
-        """Return an empty placeholder, which ``capture`` fills."""
-        placeholder: list[Any] = []
-        self._found.append((path, tensor, placeholder))
-        return placeholder
+        self._paths.append(path)
+        self._tensors.append(tensor)
+        return next(self._placeholders, None)
 
     def _describe_all(
         self,
@@ -208,7 +206,7 @@ class Capturer:
             signature,
             [each.node for each in entries],
             [each.key for each in shards],
-            [each.is_trained for each in entries],
+            frozenset(each.shard.key for each in entries if each.is_trained),
             [each for each in shards if 0 not in each.sizes],
         )
 

@@ -16,7 +16,6 @@ from functools import cached_property
 import torch
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer
-from procguard.adapters.torch.checkpointing.capture import Source
 from procguard.system.page_writes import PageWrites, Span, whole_pages
 
 WATCHED_BYTES_MIN = 128 << 10
@@ -68,13 +67,13 @@ class FrozenParameters:
             _log.debug("Every snapshot copies the frozen parameters: %s", error)
             return None
 
-    def copy(self, buffer: Buffer, sources: Mapping[str, Source]) -> set[str]:
+    def copy(self, buffer: Buffer, sources: Mapping[str, torch.Tensor]) -> set[str]:
         """Bring frozen parameters up to date in ``buffer``. Return their keys; the caller copies the rest."""
         self._snapshots += 1
         candidates = {
             key: data
             for key, chunk in buffer.frozen.items()
-            if chunk.length >= WATCHED_BYTES_MIN and _is_plain_memory(data := sources[key].data)
+            if chunk.length >= WATCHED_BYTES_MIN and _is_plain_memory(data := sources[key])
         }
         if not candidates:
             self._watches = {}

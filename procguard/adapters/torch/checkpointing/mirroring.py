@@ -44,7 +44,7 @@ def needs_mirror(capture: Capture, nodes: Sequence[str]) -> bool:
 
     Scalars do not count, because each rank has its own step counter for a sharded parameter.
     """
-    groups = {each.holders for each in capture.shards if each.sizes and capture.sources[each.key].is_trained}
+    groups = {each.holders for each in capture.shards if each.sizes and each.key in capture.trained}
     return any({nodes[rank] for rank in holders} != set(nodes) for holders in groups)
 
 

@@ -23,12 +23,11 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
 from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
-from procguard.adapters.torch.checkpointing.capture import Capturer, Layout, ShardSpec, Source, lay_out
+from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy, Versions
+from procguard.adapters.torch.checkpointing.capture import Capture, Capturer, Layout, ShardSpec, lay_out
 from procguard.adapters.torch.checkpointing.disk_writes import STALL_S, Content, DiskWrites
 from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.generators import generator_state
@@ -138,7 +137,7 @@ class Snapshotter:
         self._layout: tuple[list[ShardSpec], Layout] | None = None
         self._volatile: set[str] = set()
         """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
-        self._versions: list[tuple[str, torch.Tensor, int]] = []
+        self._versions = Versions((), {})
         self._in_flight: _SnapshotHandle | None = None
         self._newest: _SnapshotHandle | None = None
         self._resumed_slot: Slot | None = None
@@ -325,8 +324,8 @@ class Snapshotter:
             if self._cost_s is not None:
                 self._schedule.record_snapshot_cost(self._cost_s + time.perf_counter() - began, self._copy_s)
         self._writes.release_live_tensors()
-        self._volatile.update(_changed(self._versions))
-        self._versions = []
+        self._volatile.update(self._versions.changed())
+        self._versions = Versions((), {})
 
     def request_checkpoint(self) -> None:
         """Write a checkpoint after the next ``vote`` as the writer. One rank's request is enough."""
@@ -442,7 +441,7 @@ class Snapshotter:
                 effect if len(kept) <= 1 else "which is fewer than requested",
             )
 
-    def _capture(self, step: int) -> tuple[Part, dict[str, Source], int]:
+    def _capture(self, step: int) -> tuple[Part, Capture, int]:
         rank = self._ranks.rank
         state = self._model.read() | self._read() | {"rng": generator_state()}
         state[SETTINGS_KEY] = self._settings.encode()
@@ -455,7 +454,7 @@ class Snapshotter:
         name, size = f"{self._memory.session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         part = replace(part, job=self._job, keep_every=self._options.keep_every or 0, sources=sources)
-        return part, capture.sources, end
+        return part, capture, end
 
     @internals.without_garbage_collection()
     def _begin_snapshot(
@@ -463,13 +462,13 @@ class Snapshotter:
     ) -> bool:
         """Begin a snapshot. Returns False if the buffer does not fit in memory."""
         began = time.perf_counter()
-        part, sources, end = self._capture(step)
+        part, capture, end = self._capture(step)
         if self._newest is not None and self._newest.buffer is buffer:
             self._newest = None
         buffer.slot.clear()
         is_new = not buffer.views
         if buffer.chunks is not part.chunks:
-            pins = any(source.data.is_cuda for source in sources.values())
+            pins = any(each.is_cuda for each in capture.data.values())
             try:
                 with pause_progress("allocating a snapshot") if end > SLOW_BUFFER_BYTES else nullcontext():
                     buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._memory.neighbors)), pins)
@@ -477,38 +476,36 @@ class Snapshotter:
                 _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
                 buffer.release()
                 return False
-        now, later = [], []
-        up_to_date = self._frozen.copy(buffer, sources)
-        for key, view in buffer.views.items():
-            if key in up_to_date:
-                continue
-            tensor, data, is_trained = sources[key]
-            if is_trained and key not in self._volatile:
-                self._versions.append((key, tensor, internals.version_of(tensor)))
-                later.append((view, data))
-            else:
-                now.append((view, data))
+        up_to_date = self._frozen.copy(buffer, capture.data)
+        stable = self._stable_keys(capture)
+        now = [key for key in buffer.views if key not in stable and key not in up_to_date]
+        later = [key for key in buffer.views if key in stable and key not in up_to_date]
+        self._versions = Versions(later, capture.tensors)
         # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
         # forward pass modifies. When a buffer is first used, those may not be known yet.
         if blocking or is_new:
             now, later = now + later, []
-        Copy(now).run()
-        copy = Copy(later)
+        buffer.copy_of(now, capture.data).run()
+        copy = buffer.copy_of(later, capture.data)
         index = Index(part, self._memory.neighbors, self._job, self._options.keep_checkpoints)
         index = replace(index, needs_every_rank=self._needs_every_rank)
         self._cost_s = None if is_new else time.perf_counter() - began
         mirroring = self._mirroring if mirror else None
         if mirroring is not None:
             mirroring.begin(part.snapshot, step)
-        versions = self._versions if later else []
+        versions = self._versions if later else Versions((), {})
         finish = partial(self._seal, copy, versions, buffer.slot, index, end, mirroring)
         self._in_flight = _SnapshotHandle(step, buffer, self._copier.submit(finish), time.time())
         return True
 
+    def _stable_keys(self, capture: Capture) -> frozenset[str]:
+        """Return the keys of the tensors that can be read until the next update."""
+        return capture.trained - self._volatile if self._volatile else capture.trained
+
     def _seal(
         self,
         copy: Copy,
-        versions: list[tuple[str, torch.Tensor, int]],
+        versions: Versions,
         slot: Slot,
         index: Index,
         end: int,
@@ -517,7 +514,7 @@ class Snapshotter:
         """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
         began, began_at = time.thread_time(), time.perf_counter()
         copy.run()
-        if changed := _changed(versions):
+        if changed := versions.changed():
             raise CheckpointError(f"{changed[0]!r} changed while it was copied")
         try:
             slot.seal(index, end)
@@ -540,23 +537,18 @@ class Snapshotter:
         return lambda: live
 
     def _read_live(self, step: int) -> tuple[Part, ReadChunk]:
-        part, sources, _ = self._capture(step)
-        tensors = {}
-        for key in (chunk.key for chunk in part.chunks):
-            tensor, data, is_trained = sources[key]
-            if is_trained and key not in self._volatile:
-                self._versions.append((key, tensor, internals.version_of(tensor)))
-                tensors[key] = data.detach()
-            else:
-                tensors[key] = data.detach().clone()
-        versions = {each[0]: each for each in self._versions}
+        part, capture, _ = self._capture(step)
+        tensors = {chunk.key: capture.data[chunk.key].detach() for chunk in part.chunks}
+        stable = self._stable_keys(capture)
+        self._versions = versions = Versions(tensors.keys() & stable, capture.tensors)
+        tensors |= {key: each.clone() for key, each in tensors.items() if key not in stable}
         queued = QueuedWork()
 
         def read(chunk: Chunk) -> Iterator[memoryview]:
             with queued.wait_and_use_side_stream():
                 view = bytes_of(tensors[chunk.key].cpu().resolve_conj().resolve_neg().contiguous())
             yield from (view[start : start + PIECE_BYTES] for start in range(0, len(view), PIECE_BYTES))
-            if chunk.key in versions and _changed([versions[chunk.key]]):
+            if versions.has_changed(chunk.key):
                 raise CheckpointError(f"{chunk.key!r} changed while it was written")
 
         return part, read
@@ -665,7 +657,3 @@ class Snapshotter:
         self._resources.close()
         for buffer in self._buffers:
             buffer.unmap()
-
-
-def _changed(versions: list[tuple[str, torch.Tensor, int]]) -> list[str]:
-    return [key for key, tensor, version in versions if internals.version_of(tensor) != version]
