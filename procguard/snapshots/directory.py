@@ -40,6 +40,7 @@ from procguard.snapshots.storage.interface import ReadInto
 from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.system.decoding import resolved
+from procguard.system.threads import map_concurrently
 
 MANIFEST_BYTES_MAX = 16 << 20
 """The manifest has about 20 bytes per rank."""
@@ -52,6 +53,8 @@ INLINE_ENTRIES_MAX, INLINE_VALUES_MAX = 250_000, 50_000
 A larger checkpoint is published without it.
 """
 _SHOW_PROGRESS_S = 0.25
+_CONCURRENT_READS = 32
+"""Hides the latency of a bucket or a network file system, where a commit reads one summary per rank."""
 _PIECE_BYTES = 1 << 20
 _ARCHIVE_BYTES = 2048
 """An upper bound on what a ``torch.save`` archive adds to a chunk."""
@@ -381,10 +384,15 @@ class CheckpointDirectory:
 
         found, non_finite = {}, set[str]()
         sizes = {each.name: each.size for each in self.storage.entries(staged, "procguard-")}
-        for rank in ranks:
-            progress()
-            with _as_damage():
-                found[rank] = self._summary(staged, rank, sizes.get(_index_file(rank), 0))
+
+        def tail_of(rank: int) -> bytes:
+            start = max(0, sizes.get(_index_file(rank), 0) - summaries.TAIL_BYTES)
+            return self.storage.read_range(f"{staged}/{_index_file(rank)}", start, summaries.TAIL_BYTES)
+
+        with _as_damage():
+            for rank, tail in zip(ranks, map_concurrently(tail_of, ranks, _CONCURRENT_READS), strict=True):
+                progress()
+                found[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
                 if found[rank].has_non_finite:
                     content = self._index(staged, rank)
                     non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
@@ -411,11 +419,7 @@ class CheckpointDirectory:
             defers_dcp=is_large,
         )
 
-    def _summary(self, staged: str, rank: int, size: int) -> summaries.PartSummary:
-        with self.open(staged, _index_file(rank)) as read:
-            tail = b"".join(_pieces(read, max(0, size - summaries.TAIL_BYTES)))
-        if summary := summaries.summary_in(tail):
-            return summary
+    def _summarize(self, staged: str, rank: int) -> summaries.PartSummary:
         content = self._index(staged, rank)
         return summaries.summarize(_decoded(content), zlib.crc32(content))
 
@@ -547,8 +551,8 @@ def _decoded(index: bytes) -> Part:
         return msgspec.json.decode(index, type=resolved(Part))
 
 
-def _pieces(read: ReadInto, offset: int = 0) -> Iterator[bytes]:
-    buffer = memoryview(bytearray(_PIECE_BYTES))
+def _pieces(read: ReadInto) -> Iterator[bytes]:
+    buffer, offset = memoryview(bytearray(_PIECE_BYTES)), 0
     while count := read(buffer, offset):
         yield bytes(buffer[:count])
         offset += count

@@ -1,4 +1,4 @@
-"""``JobThread``: a single-worker executor that runs on a daemon thread.
+"""Executors that run on daemon threads.
 
 ``ThreadPoolExecutor`` is unsuitable, because Python joins its threads at exit. A job that is blocked on the
 network would keep a crashed trainer from exiting.
@@ -9,12 +9,18 @@ from __future__ import annotations
 import logging
 import queue
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
-from typing import Protocol
+from functools import partial
+from typing import Protocol, TypeVar
 
 from procguard.errors import without_frames
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 _log = logging.getLogger(__name__)
 
@@ -72,10 +78,32 @@ class JobThread:
             del job  # release the finished job before waiting for the next one
 
 
-def _run_and_set_result(future: Future[None], job: Callable[[], None]) -> None:
+def map_concurrently(function: Callable[[T], R], items: Sequence[T], threads: int) -> Iterator[R]:
+    """Like ``map``, with up to ``threads`` calls in flight. Closing the iterator skips the remaining ones."""
+    futures: list[Future[R]] = [Future() for _ in items]
+    pending = deque(zip(futures, items, strict=True))
+
+    def work() -> None:
+        with suppress(IndexError):
+            while True:
+                future, item = pending.popleft()
+                _run_and_set_result(future, partial(function, item))
+
     try:
-        job()
+        for _ in range(min(threads, len(items))):
+            start_thread("procguard-map", work)
+    except RuntimeError:  # since Python 3.12, an exit handler cannot start threads
+        work()
+    try:
+        yield from (future.result() for future in futures)
+    finally:
+        pending.clear()
+
+
+def _run_and_set_result(future: Future[R], job: Callable[[], R]) -> None:
+    try:
+        result = job()
     except BaseException as error:  # noqa: BLE001 - propagated through the future
         future.set_exception(without_frames(error))
     else:
-        future.set_result(None)
+        future.set_result(result)

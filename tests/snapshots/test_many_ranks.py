@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import threading
 import zlib
 from contextlib import closing
 from itertools import pairwise, product
@@ -23,7 +24,7 @@ from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.layouts import STAGING
 from procguard.snapshots.storage.locations import locate
 from tests.cli.test_checkpoints import run
-from tests.harness.waiting import until
+from tests.harness.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -89,6 +90,19 @@ def test_a_large_commit_decodes_two_indexes_and_reports_progress_for_every_rank(
     assert json.loads((place / "manifest.json").read_bytes())["checkpoint"]["parts"] == {
         str(rank): zlib.crc32((place / f"procguard-{rank}.json").read_bytes()) for rank in range(12)
     }
+
+
+def test_a_commit_reads_the_summaries_of_many_ranks_concurrently(place, large, monkeypatch):
+    directory, part = stage(place, ranks=12)
+    barrier, read_range = threading.Barrier(12, timeout=DEADLINE_S), directory.storage.read_range
+
+    def slow_read(*arguments):
+        barrier.wait()
+        return read_range(*arguments)
+
+    monkeypatch.setattr(directory.storage, "read_range", slow_read)
+    assert directory.publish(part, 1)
+    assert [each.rank for each in directory.read(1)[0]] == list(range(12))
 
 
 def test_parts_that_an_earlier_release_staged_without_summaries_are_published(tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ import threading
 
 import pytest
 
-from procguard.system.threads import JobThread
+from procguard.system.threads import JobThread, map_concurrently
 from tests.harness.waiting import DEADLINE_S
 
 
@@ -98,3 +98,16 @@ def test_close_with_cancel_finishes_the_running_job_and_skips_the_rest(thread: J
     thread.close(DEADLINE_S, cancel=True)
     assert not done.is_set()
     assert not waiting.done()
+
+
+@pytest.mark.parametrize("can_start_threads", [True, False])
+def test_a_concurrent_map_keeps_the_order_and_raises_at_the_failed_item(monkeypatch, can_start_threads):
+    def refuse(*_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    if not can_start_threads:
+        monkeypatch.setattr("procguard.system.threads.start_thread", refuse)
+    results = map_concurrently("abcdefgh".__getitem__, [*range(8), 99, 0], threads=3)
+    assert "".join(next(results) for _ in range(8)) == "abcdefgh"
+    with pytest.raises(IndexError):
+        next(results)

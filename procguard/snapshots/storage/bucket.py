@@ -92,6 +92,9 @@ class BucketStorage:
 
         return self._request(download)
 
+    def read_range(self, name: str, start: int, limit: int) -> bytes:
+        return bytes(self._request(lambda store: store.get_range(name, start=start, length=limit)))
+
     @contextmanager
     def open(self, name: str) -> Iterator[ReadInto]:
         size = self._request(lambda store: store.head(name)["size"])

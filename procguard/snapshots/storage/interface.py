@@ -38,6 +38,9 @@ class Storage(Protocol):
     def read(self, name: str, limit: int) -> bytes:
         """Return a small file, truncated to ``limit`` bytes."""
 
+    def read_range(self, name: str, start: int, limit: int) -> bytes:
+        """Return up to ``limit`` bytes from an offset within a file, with one request."""
+
     def open(self, name: str) -> AbstractContextManager[ReadInto]:
         """Open a file of any size. In a bucket, reads fail once the file is deleted."""
 

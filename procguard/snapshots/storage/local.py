@@ -44,6 +44,10 @@ class LocalStorage:
         with self._regular_file(name) as descriptor, open(descriptor, "rb", closefd=False) as file:
             return file.read(limit)
 
+    def read_range(self, name: str, start: int, limit: int) -> bytes:
+        with self._regular_file(name) as descriptor:
+            return os.pread(descriptor, limit, start)
+
     @contextmanager
     def open(self, name: str) -> Iterator[ReadInto]:
         with self._regular_file(name) as descriptor:
