@@ -5,6 +5,7 @@ A job has an ``order_seed`` if it began in this order. A job without one continu
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
@@ -15,6 +16,7 @@ from torch.utils.data import RandomSampler, WeightedRandomSampler
 
 from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.torch.data.custom_order import CustomOrder, sampler_chain
+from procguard.adapters.torch.data.generator_order import EpochStarts
 from procguard.adapters.torch.data.global_batch import GlobalBatch
 from procguard.adapters.torch.data.indexed_source import split_batch_sampler, standard_shuffle
 
@@ -23,7 +25,11 @@ COMPARED_BATCHES = 256
 
 
 class TrainerDraws:
-    """Iterates over a sampler as ``Trainer`` does, but in any epoch and as often as needed."""
+    """Iterates over a sampler as ``Trainer`` does, but in any epoch and as often as needed.
+
+    Attributes:
+        starts: set once the loader exists. Without it, a seek draws all earlier epochs.
+    """
 
     def __init__(self, sampler: Any) -> None:
         self.source, self._seed = sampler, 0
@@ -34,6 +40,7 @@ class TrainerDraws:
         self._initial = self._states()
         self._next = 0, self._initial
         """An epoch, and the generators' states at its start."""
+        self.starts: EpochStarts | None = None
         self._is_stateless: bool | None = None if self._generators else True
 
     def draw(self, epoch: int, seed: int) -> list[Any]:
@@ -43,7 +50,13 @@ class TrainerDraws:
         if self._is_stateless:
             return self._pass(epoch, self._initial)
         first, states = self._next if self._next[0] <= epoch else (0, self._initial)
+        key = f"{seed}-{len(self.source)}-{zlib.crc32(torch.cat(self._initial).numpy()):08x}"
+        if self.starts is not None and (found := self.starts.find(key, first, epoch)):
+            # ``set_state`` crashes on a view with an offset.
+            first, states = found[0], [each.clone() for each in found[1].split([*map(len, states)])]
         for each in range(first, epoch + 1):
+            if self.starts is not None:
+                self.starts.add(key, each, torch.cat(states))
             items, states = self._pass(each, states), self._states()
         self._next = epoch + 1, states
         return items
@@ -78,14 +91,14 @@ class TrainerOrder(CustomOrder):
     def __init__(
         self, sampler: Any, seed: int, batch_size: int | None, order_seed: Callable[[], int | None]
     ) -> None:
-        self._draws = TrainerDraws(sampler)
+        self.draws = TrainerDraws(sampler)
         self._order_seed: Callable[[], int | None] = lambda: None  # the checksum is the same in all releases
         super().__init__(sampler, seed, batch_size)
         self._order_seed = order_seed
 
     def items(self, epoch: int, seed: int) -> Iterable[Any]:
         order_seed = self._order_seed()
-        items = super().items(epoch, seed) if order_seed is None else self._draws.draw(epoch, order_seed)
+        items = super().items(epoch, seed) if order_seed is None else self.draws.draw(epoch, order_seed)
         return islice(cycle(items), self.length)
 
     def repeats_batches(self, ranks: int) -> bool:

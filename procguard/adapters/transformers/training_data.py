@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from procguard.adapters.torch import ElasticSampler, TrainingManager
 from procguard.adapters.torch.data.batch_order import BatchOrder
-from procguard.adapters.torch.data.generator_order import DistributedOrder
+from procguard.adapters.torch.data.generator_order import DistributedOrder, EpochStarts
 from procguard.adapters.torch.data.global_batch import GlobalBatch
 from procguard.adapters.torch.data.indexed_source import (
     COPIED_LOADER_OPTIONS,
@@ -85,6 +85,8 @@ class TrainingData:
         self.loader = replica.loader(self._manager, loader, seed, parts if size is None else 1, size)
         self.loader.original = original
         sampler = self.loader.sampler
+        if order is not None:
+            order.draws.starts = EpochStarts(sampler)
         if isinstance(sampler, ElasticSampler) and sampler.order.shuffle:
             if own is None and self._args.data_seed is None and self._manager.syncs_at_start:
                 seed = torch.initial_seed() % SEED_MODULUS  # as in Accelerate; usually it is ``args.seed``

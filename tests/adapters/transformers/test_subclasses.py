@@ -17,7 +17,7 @@ if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
 import numpy as np
 import torch
 from accelerate.data_loader import BatchSamplerShard
-from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
+from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, SubsetRandomSampler
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
@@ -130,6 +130,41 @@ def test_a_sampler_with_a_generator_and_an_estimated_length_keeps_its_order_afte
         expected += list(sampler)[:4]
     assert batches_of(build(Estimating, tmp_path)) == expected
     assert batches_of(build(Estimating, tmp_path), tmp_path / "checkpoint-10") == expected[10:]
+
+
+class TwoGenerators:
+    """Shuffles the batches of a sampler that has a generator of its own."""
+
+    def __init__(self):
+        self.sampler = SubsetRandomSampler(range(12), torch.Generator().manual_seed(3))
+        self.generator, self.passes = torch.Generator().manual_seed(4), 0
+
+    def __len__(self):
+        return 4
+
+    def __iter__(self):
+        self.passes += 1
+        batches = list(BatchSampler(self.sampler, 3, drop_last=False))
+        return (batches[index] for index in torch.randperm(4, generator=self.generator))
+
+
+@pytest.mark.parametrize("kind", [ProcGuardTrainer, LikeTorchrun])
+def test_a_resume_continues_a_samplers_generators_without_replaying_all_epochs(tmp_path, kind):
+    def train(epochs):
+        class Sampling(kind):
+            def get_train_dataloader(self):
+                return DataLoader(self.train_dataset, batch_sampler=sampler)
+
+        sampler, options = TwoGenerators(), {"checkpoint_dir": tmp_path / "run"}
+        trainer = build(Sampling, tmp_path, options=options, num_train_epochs=epochs, save_strategy="no")
+        return batches_of(trainer), sampler.passes
+
+    plain = TwoGenerators()
+    expected = [batch for _ in range(32) for batch in plain]
+    assert train(30)[0] == expected[:120]
+    batches, passes = train(32)
+    assert batches == expected[120:]
+    assert passes < 15
 
 
 @pytest.mark.parametrize("kind", [ProcGuardTrainer, LikeTorchrun])

@@ -44,29 +44,48 @@ def _permutation(size: int, seed: int) -> torch.Tensor:
     return torch.randperm(size, generator=torch.Generator().manual_seed(seed), device="cpu")
 
 
-class GeneratorOrder:
-    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``.
+class EpochStarts:
+    """Records the state of an order's generators at the start of a recent epoch, in ``Loop.order_states``.
 
-    Each epoch depends on all earlier ones. The generator's state at the start of a recent epoch is therefore
-    recorded in ``Loop.order_states``, from which a resumed or healed replica continues.
+    Each epoch of such an order depends on all earlier ones. A resumed or healed replica continues from the
+    record, instead of drawing them again.
     """
+
+    def __init__(self, schedule: BatchSchedule) -> None:
+        self._schedule, self._recorded = schedule, loop_of(schedule.manager).order_states
+        self._ahead: dict[int, torch.Tensor] = {}
+        """The states that are not recorded yet, because only prefetching has reached their epoch."""
+
+    def add(self, order: str, epoch: int, state: torch.Tensor) -> None:
+        self._ahead[epoch] = state
+        for reached in sorted(each for each in self._ahead if each <= self._schedule.epoch):
+            self._recorded[order] = reached, base64.b64encode(self._ahead.pop(reached).numpy()).decode()
+
+    def find(self, order: str, after: int, up_to: int) -> tuple[int, torch.Tensor] | None:
+        """Return the recorded epoch and its state, if the epoch is in this range."""
+        epoch, state = self._recorded.get(order, (0, ""))
+        if not after < epoch <= up_to:
+            return None
+        return epoch, torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)
+
+
+class GeneratorOrder:
+    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``."""
 
     def __init__(self, loader: DataLoader[Any], schedule: BatchSchedule, seed: int) -> None:
         self._size, self._seed = schedule.order.dataset_size, seed
-        self._schedule, self._recorded = schedule, loop_of(schedule.manager).order_states
+        self._starts = EpochStarts(schedule)
         self._seeds_workers = loader.generator is not None
         self._is_persistent = loader.persistent_workers
         self._generator, self._next_epoch = torch.Generator().manual_seed(seed), 0
         self._epochs: dict[int, torch.Tensor] = {}
-        self._starts: dict[int, torch.Tensor] = {}
-        """The generator's state before each epoch that is not recorded yet."""
         self._key = f"{seed}-{self._size}-{self._seeds_workers:d}-{self._is_persistent:d}"
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
         if epoch not in self._epochs:
             self._seek(epoch)
         while epoch not in self._epochs:
-            self._record_start()
+            self._starts.add(self._key, self._next_epoch, self._generator.get_state())
             self._epochs[self._next_epoch] = self._draw()
             # Cache one extra epoch, because prefetching runs ahead of the current step.
             self._epochs.pop(self._next_epoch - EPOCH_CACHE_SIZE - 1, None)
@@ -79,17 +98,9 @@ class GeneratorOrder:
         if epoch < self._next_epoch:
             self._generator.manual_seed(self._seed)
             self._next_epoch, self._epochs = 0, {}
-        recorded, state = self._recorded.get(self._key, (0, ""))
-        if self._next_epoch < recorded <= epoch:
-            self._generator.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
-            self._next_epoch, self._epochs = recorded, {}
-
-    def _record_start(self) -> None:
-        """An epoch that only prefetching has reached would be of no use to a resume."""
-        self._starts[self._next_epoch] = self._generator.get_state()
-        for epoch in sorted(each for each in self._starts if each <= self._schedule.epoch):
-            state = self._starts.pop(epoch).numpy().tobytes()
-            self._recorded[self._key] = epoch, base64.b64encode(state).decode()
+        if found := self._starts.find(self._key, self._next_epoch, epoch):
+            self._next_epoch, self._epochs = found[0], {}
+            self._generator.set_state(found[1])
 
     def _draw(self) -> torch.Tensor:
         generator = self._generator
