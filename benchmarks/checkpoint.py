@@ -23,14 +23,15 @@ from benchmarks.warm_restart import read_lines
 
 SNAPSHOT, TUNED, DCP = "snapshot", "tuned dcp.async_save", "dcp.save"
 FULL, LORA = "snapshot of full fine-tuning", "snapshot of LoRA"
+TINY = "snapshot of tiny layers"
 METHODS = ("torch.save", DCP, TUNED, SNAPSHOT)
 RANKS = 2
 DEADLINE_S = 1800
 WORKER = Path(__file__).with_name("checkpoint_worker.py")
 
 
-def measure_saves(method: str, megabytes: int, saves: int) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.checkpoint_saves", method, str(megabytes), str(saves)]
+def measure_saves(method: str, size: int, saves: int) -> dict[str, Any]:
+    command = [sys.executable, "-m", "benchmarks.checkpoint_saves", method, str(size), str(saves)]
     output = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=DEADLINE_S).stdout
     samples: dict[str, Any] = json.loads(output)
     return samples
@@ -99,7 +100,7 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
         report.cases.append(Case.of(f"{name}: lost time", RANKS, lost[-1:], note, unit="s"))
     if min(lost) <= 0:
         raise click.ClickException("a job with kills was faster than the baseline; use an idle machine")
-    report.targets.append(Target.at_most("lost time relative to torchrun", 0.2, lost[-1] / min(lost[:-1])))
+    report.targets.append(Target.at_most("lost time relative to torchrun", 0.15, lost[-1] / min(lost[:-1])))
     report.targets.append(
         Target.at_most("the number of jobs whose weights differ from an uninterrupted run", 0, differing)
     )

@@ -1,4 +1,6 @@
-"""Measures one save method in a training loop, for ``benchmarks.checkpoint``: ``METHOD MEGABYTES SAVES``.
+"""Measures one save method in a training loop, for ``benchmarks.checkpoint``: ``METHOD SIZE SAVES``.
+
+SIZE is the state's megabytes, or the number of parameters for the method with tiny layers.
 
 Blocked time is the time in the save call plus the wait before ``optimizer.step()``. CPU time covers the whole
 process, except the training thread's forward and backward pass. For PyTorch's methods it includes the write
@@ -25,12 +27,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from benchmarks.checkpoint import DCP, FULL, LORA, SNAPSHOT, TUNED
+from benchmarks.checkpoint import DCP, FULL, LORA, SNAPSHOT, TINY, TUNED
 from procguard.adapters.torch import Checkpointer
 from procguard.snapshots.keeper import SnapshotKeeper
 
 WIDTH, BATCH, WARM_UP = 912, 64, 2
-LORA_RANK = 8
+LORA_RANK, TINY_WIDTH = 8, 32
 LAYER_MEGABYTES = 10
 """The weights and both moments of one layer."""
 
@@ -51,9 +53,8 @@ class LoraLinear(nn.Linear):  # type: ignore[misc]  # PyTorch is untyped here
 
 
 class Loop:
-    def __init__(self, megabytes: int, directory: Path, layer: type[nn.Linear] = nn.Linear) -> None:
-        self.directory = directory
-        self.model = nn.Sequential(*(layer(WIDTH, WIDTH) for _ in range(megabytes // LAYER_MEGABYTES)))
+    def __init__(self, layers: list[nn.Linear], directory: Path) -> None:
+        self.directory, self.model = directory, nn.Sequential(*layers)
         trained = [each for each in self.model.parameters() if each.requires_grad]
         self.optimizer = torch.optim.AdamW(trained, fused=True)
         for _ in range(WARM_UP):
@@ -62,7 +63,7 @@ class Loop:
 
     def backward(self) -> None:
         self.optimizer.zero_grad(set_to_none=False)
-        self.model(torch.ones(BATCH, WIDTH)).square().mean().backward()
+        self.model(torch.ones(BATCH, self.model[0].in_features)).square().mean().backward()
 
     def state(self) -> dict[str, Any]:
         return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
@@ -165,22 +166,29 @@ def with_snapshots(loop: Loop, saves: int, restores: int) -> dict[str, list[floa
     return samples
 
 
-def main(method: str, megabytes: int, saves: int) -> None:
+def layers_of(method: str, size: int) -> list[nn.Linear]:
+    if method == TINY:
+        return [nn.Linear(TINY_WIDTH, TINY_WIDTH) for _ in range(size // 2)]
+    layer = LoraLinear if method == LORA else nn.Linear
+    return [layer(WIDTH, WIDTH) for _ in range(size // LAYER_MEGABYTES)]
+
+
+def main(method: str, size: int, saves: int) -> None:
     warnings.simplefilter("ignore")  # DCP warns about running in one process
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     with tempfile.TemporaryDirectory() as name:
-        loop = Loop(megabytes, Path(name), LoraLinear if method == LORA else nn.Linear)
-        size, before = (
+        loop = Loop(layers_of(method, size), Path(name))
+        state_bytes, before = (
             3 * sum(each.nbytes for each in loop.model.parameters()),
             psutil.Process().memory_info().rss,
         )
-        if method in (SNAPSHOT, FULL, LORA):
+        if method in (SNAPSHOT, FULL, LORA, TINY):
             samples = with_snapshots(loop, saves, restores=saves if method == SNAPSHOT else 0)
         else:
             samples = with_pytorch(method, loop, saves)
         added = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
-        sys.stdout.write(json.dumps({"ms": samples, "memory": added / size}))
+        sys.stdout.write(json.dumps({"ms": samples, "memory": added / state_bytes}))
 
 
 if __name__ == "__main__":

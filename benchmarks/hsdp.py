@@ -26,7 +26,7 @@ def turn(ranks: list[HelperProcess]) -> dict[str, Any]:
     for rank in ranks:
         rank.send(json.dumps({"steps": STEPS_PER_TURN}))
     results = [rank.receive() for rank in ranks]
-    return results[0] | {key: max(each[key] for each in results) for key in ("rss_mib", "peak_mib")}
+    return results[0] | {key: max(each[key] for each in results) for key in ("heap_mib", "peak_mib")}
 
 
 @click.command()
@@ -54,9 +54,10 @@ def main(*, as_json: bool, width: int, turns: int, steps: int) -> None:
         report.cases.append(Case.of(f"step, {kind}", PROCESSES, times[kind]))
         report.cases.append(Case.of(f"peak memory, {kind}", PROCESSES, peak, unit="MiB RSS"))
     theirs, ours = (results[kind][-1] for kind in KINDS)
-    rss = [each["rss_mib"] for each in results["procguard"] + further]
-    quarter = max(1, len(rss) // 4)
-    growth = median(rss[-quarter:]) / median(rss[quarter : 2 * quarter])
+    heap = [each["heap_mib"] for each in results["procguard"] + further]
+    quarter, trained = max(1, len(heap) // 4), len(heap) * STEPS_PER_TURN
+    growth = median(heap[-quarter:]) / median(heap[quarter : 2 * quarter])
+    report.cases.append(Case.of("live heap, procguard", PROCESSES, heap[-quarter:], unit="MiB"))
     report.targets += [
         Target.at_most(
             "median step time relative to PyTorch's HSDP",
@@ -67,7 +68,7 @@ def main(*, as_json: bool, width: int, turns: int, steps: int) -> None:
             "peak memory relative to PyTorch's HSDP", MEMORY_RATIO, ours["peak_mib"] / theirs["peak_mib"]
         ),
         Target.at_most(
-            f"memory in the last quarter of {len(rss) * STEPS_PER_TURN} steps relative to the second quarter",
+            f"live heap in the last quarter of {trained} steps relative to the second quarter",
             GROWTH_RATIO,
             growth,
         ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import sys
@@ -14,6 +15,26 @@ from benchmarks.ddp_rank import configure_allocator, memory_mib, pin_to_core
 
 REPLICAS = RANKS = 2
 LAYERS, HEADS, TOKENS = 4, 4, 64
+
+
+class _HeapInfo(ctypes.Structure):
+    """glibc's ``struct mallinfo2``."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 4),
+        ("hblkhd", ctypes.c_size_t),  # in blocks that have their own mapping
+        ("between", ctypes.c_size_t * 2),
+        ("uordblks", ctypes.c_size_t),  # in other blocks
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+def live_heap_mib() -> float:
+    """Return the size of malloc's blocks in use. Unlike RSS, it omits the freed blocks that glibc keeps."""
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _HeapInfo
+    heap = mallinfo()
+    return float(heap.uordblks + heap.hblkhd) / 2**20
 
 
 def build(kind: str, directory: str, address: str, width: int, index: int) -> tuple[Any, Any]:
@@ -73,7 +94,7 @@ def main(kind: str, directory: str, address: str, width: int, index: int) -> Non
             if optimizer.step() is False:
                 raise RuntimeError("a step did not commit")
             times_ms.append((time.perf_counter() - began) * 1000)
-        memory = {"rss_mib": memory_mib("VmRSS"), "peak_mib": memory_mib("VmHWM")}
+        memory = {"heap_mib": live_heap_mib(), "peak_mib": memory_mib("VmHWM")}
         click.echo(json.dumps({"times_ms": times_ms, "loss": loss.item(), **memory}))
     os._exit(0)
 

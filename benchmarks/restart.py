@@ -247,7 +247,9 @@ def report_idle(report: Report, workers: int, window_s: float) -> None:
     report.cases.append(Case.of("idle", workers, [measured["rss_mib"]], unit="MiB RSS"))
     report.targets.append(
         Target.at_most(
-            f"CPU time in seconds per minute with {workers} idle workers", CPU_TARGET_S, measured["cpu_s"]
+            f"the process manager's CPU seconds per minute with {workers} idle workers",
+            CPU_TARGET_S,
+            measured["cpu_s"],
         )
     )
     report.targets.append(

@@ -70,17 +70,22 @@ def train(ranks: Sequence[IO[str]], steps: int) -> list[float]:
     return [time_ms for rank in ranks for time_ms in json.loads(rank.readline())]
 
 
-def measure(report: Report, tensors: int, processes: int, turns: int) -> dict[str, float]:
-    """Return each library's median step time in milliseconds."""
-    peers = [PLAIN] if processes == 1 else [DDP, TORCHFT] if IS_INSTALLED else [DDP]
-    times_ms: dict[str, list[float]] = {kind: [] for kind in (*peers, PROCGUARD)}
+def step_times_ms(kinds: Sequence[str], tensors: int, processes: int, turns: int) -> dict[str, list[float]]:
+    times_ms: dict[str, list[float]] = {kind: [] for kind in kinds}
     with ExitStack() as stack:
-        jobs = {kind: stack.enter_context(job(kind, tensors, processes)) for kind in times_ms}
+        jobs = {kind: stack.enter_context(job(kind, tensors, processes)) for kind in kinds}
         for ranks in jobs.values():
             train(ranks, WARM_UP_STEPS)
         for _ in range(turns):
             for kind, ranks in jobs.items():
                 times_ms[kind] += train(ranks, STEPS_PER_TURN)
+    return times_ms
+
+
+def measure(report: Report, tensors: int, processes: int, turns: int) -> dict[str, float]:
+    """Return each library's median step time in milliseconds."""
+    peers = [PLAIN] if processes == 1 else [DDP, TORCHFT] if IS_INSTALLED else [DDP]
+    times_ms = step_times_ms([*peers, PROCGUARD], tensors, processes, turns)
     for kind, each in times_ms.items():
         name = f"{tensors} tensors, {kind}" if processes > 1 else f"alone, {kind}"
         report.cases.append(Case.of(name, processes, each, f"mean {fmean(each):.1f}"))

@@ -1,6 +1,7 @@
 """Fills a Markdown template with measurements. Pure.
 
-``{{benchmark}}`` becomes the command, date, and commit of a report.
+``{{commit}}`` becomes the commit of the page, which is that of the newest report.
+``{{benchmark}}`` becomes the command of a report, with a mark if the report is from another commit.
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
 ``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
 ``{{benchmark; *}}`` becomes a table of all cases.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 Json = Mapping[str, Any]
@@ -20,15 +22,20 @@ PLACEHOLDER = re.compile(r"\{\{(.+?)\}\}")
 def render(template: str, reports: Mapping[str, Json | None], range_word: str = "to") -> str:
     """Replace all placeholders. ``reports`` has None for a benchmark that has not been run."""
 
+    measured = [report for report in reports.values() if report]
+    commit: str = max(measured, key=itemgetter("date"))["commit"]
+
     def replace(match: re.Match[str]) -> str:
         benchmark, *selector = match[1].split("; ")
         if benchmark == "goals":
-            return _goals([report for report in reports.values() if report], selector)
+            return _goals(measured, selector)
+        if benchmark == "commit":
+            return commit
         report = reports[benchmark]
         if report is None:
             return "not measured" if selector else f"Run `make bench ONLY={benchmark}` to measure this."
         if not selector:
-            return _origin(report)
+            return _origin(report, commit)
         if selector[-1] == "#":
             return result({**find(report, *selector[:-1]), "unit": ""}, range_word)
         return _table(report) if selector == ["*"] else result(find(report, *selector), range_word)
@@ -70,9 +77,9 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
-def _origin(report: Json) -> str:
+def _origin(report: Json, commit: str) -> str:
     commands = " and ".join(f"`{command}`" for command in report["commands"])
-    text = f"Source: {commands} ({report['date']}, {report['commit']})."
+    text = f"Source: {commands}{'' if report['commit'] == commit else ' †'}."
     if report.get("busy"):
         text += f" The machine was not idle: {report['busy']}."
     return text

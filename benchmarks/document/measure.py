@@ -75,7 +75,7 @@ def run(name: str, flags: str) -> Run:
     return {
         **json.loads(ran.stdout),
         "command": command,
-        "date": datetime.now(timezone.utc).date().isoformat(),
+        "date": datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "minutes": (time.monotonic() - began) / 60,
         "busy": f"{busy:.0f} % of its CPU before this began" if busy > BUSY_PERCENT else "",
         "commit": commit(),

@@ -61,9 +61,10 @@ def test_a_placeholder_renders_the_selected_result_and_raises_if_it_is_ambiguous
             render(invalid, REPORTS)
 
 
-def test_rendered_report_shows_its_command_date_and_commit() -> None:
-    text = render("{{quorum}}", REPORTS)
-    assert all(part in text for part in ("python -m benchmarks.quorum", "2026-12-21", "abc1234"))
+def test_the_page_has_the_commit_of_the_newest_report_and_marks_reports_from_other_commits() -> None:
+    newer = REPORTS["quorum"] | {"commands": ["heal"], "date": "2026-12-21T08:00:00+00:00", "commit": "def5"}
+    text = render("{{commit}} {{quorum}} {{heal}}", REPORTS | {"heal": newer})
+    assert text == "def5 Source: `python -m benchmarks.quorum` †. Source: `heal`."
 
 
 def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names() -> None:
