@@ -15,6 +15,7 @@ A *standing quorum* is reused across steps, so its members send no quorum reques
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import InitVar, dataclass, field
 from enum import Enum, auto
 from math import inf
 from operator import attrgetter
@@ -40,6 +41,7 @@ from procguard.wire.messages import (
     Notice,
     Participant,
     Phase,
+    Process,
     Provenance,
     Quorum,
     QuorumClaim,
@@ -119,62 +121,49 @@ class ListenerInfo(NamedTuple):
     """The address of the server that coordinates the group's ranks, or empty if it runs elsewhere."""
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class Slot:
     """One rank of a member: its process and its listener. Compared by identity."""
 
-    __slots__ = (
-        "compute_us",
-        "group_rank",
-        "heal_progress_at",
-        "heartbeat_at",
-        "listener_peer",
-        "member",
-        "min_grace_s",
-        "min_timeout_s",
-        "nonfinite_steps",
-        "phase",
-        "previous_listeners",
-        "process",
-        "progress",
-        "progress_timeout_s",
-        "responsive_since",
-        "saved",
-        "step",
-        "stopped",
-        "suspect",
-        "threaded",
-        "token",
-        "topic",
-    )
+    member: Member
+    hello: InitVar[Hello]
+    now: InitVar[float]
+    group_rank: int = field(init=False)
+    token: bytes = field(init=False)
+    """The unique ID of the rank's process."""
+    process: Process = field(init=False)
+    progress_timeout_s: float = field(init=False)
+    heartbeat_at: float = field(init=False)
+    listener_peer: bytes = b""
+    topic: bytes = b""
+    previous_listeners: deque[ListenerInfo] = field(default_factory=lambda: deque(maxlen=LISTENERS_KEPT_MAX))
+    suspect: bool = False
+    min_timeout_s: float = 0.0
+    """A lower bound for this rank's heartbeat timeout."""
+    min_grace_s: float = 0.0
+    """A lower bound for this rank's disconnect grace period."""
+    threaded: bool = True
+    """Whether the heartbeats come from a thread of the trainer instead of a separate process."""
+    stopped: bool = False
+    """Whether the last heartbeat reported the rank's process as suspended, as by SIGSTOP."""
+    phase: Phase = Phase.STARTING
+    progress: int = 0
+    step: int = 0
+    responsive_since: float = -inf
+    """When the rank last recovered from a heartbeat outage or suspension. Invalid while ``stopped``."""
+    compute_us: int = 0
+    nonfinite_steps: int = 0
+    saved: tuple[SavedState, float] | None = None
+    """The rank's latest report on its snapshots and checkpoints, and the time that the report arrived."""
+    heal_progress_at: float = -inf
+    """When the rank last made progress in loading state from a peer."""
 
-    def __init__(self, member: Member, hello: Hello, now: float) -> None:
-        self.member = member
+    def __post_init__(self, hello: Hello, now: float) -> None:
         self.group_rank = hello.group_rank
         self.token = hello.token
-        """The unique ID of the rank's process."""
         self.process = hello.process
         self.progress_timeout_s = hello.progress_timeout_s
-        self.listener_peer = b""
-        self.topic = b""
-        self.previous_listeners: deque[ListenerInfo] = deque(maxlen=LISTENERS_KEPT_MAX)
-        self.suspect = False
-        self.min_timeout_s = self.min_grace_s = 0.0
-        """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
-        self.threaded = True
-        """Whether the heartbeats come from a thread of the trainer instead of a separate process."""
-        self.stopped = False
-        """Whether the last heartbeat reported the rank's process as suspended, as by SIGSTOP."""
-        self.phase = Phase.STARTING
-        self.progress = 0
-        self.step = 0
         self.heartbeat_at = now
-        self.responsive_since = -inf
-        """When the rank last recovered from a heartbeat outage or suspension. Invalid while ``stopped``."""
-        self.compute_us = self.nonfinite_steps = 0
-        self.saved: tuple[SavedState, float] | None = None
-        """The rank's latest report on its snapshots and checkpoints, and the time that the report arrived."""
-        self.heal_progress_at = -inf
-        """When the rank last made progress in loading state from a peer."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
         self.process = hello.process
@@ -187,109 +176,71 @@ class Slot:
             self.topic = hello.topic
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class Member:
     """A replica group, from when it joins a job until it fails or leaves. Compared by identity."""
 
-    __slots__ = (
-        "answer",
-        "answered_at",
-        "answered_round",
-        "answered_to",
-        "cause",
-        "group_address",
-        "group_run",
-        "group_world_size",
-        "has_auto_timeout",
-        "has_exited",
-        "has_requested",
-        "health",
-        "idle_since",
-        "idle_start_step",
-        "incarnation",
-        "is_restarting",
-        "job_id",
-        "launch",
-        "longest_step_s",
-        "prior_requests",
-        "provenance",
-        "replica_id",
-        "request",
-        "request_expires_at",
-        "request_peer",
-        "slots",
-        "state",
-        "state_since",
-        "step",
-        "stop_reason",
-        "stop_scope",
-        "stop_sent_step",
-        "watchdog",
-    )
+    job_id: str
+    replica_id: str
+    incarnation: Incarnation
+    state: MemberState
+    now: InitVar[float]
+    state_since: float = field(init=False)
+    slots: dict[int, Slot] = field(default_factory=dict)
+    """Ranks by group rank. Empty after a lighthouse restart, until the member reconnects."""
+    group_run: str = ""
+    """An ID shared by the ranks that were launched together. Empty for a group with one rank."""
+    group_world_size: int = 1
+    group_address: str = ""
+    """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
+    step: int = 0
+    """The step in the member's last heartbeat or request."""
+    idle_start_step: int = 0
+    """The value of ``step`` when ``idle_since`` was last set."""
+    cause: Cause | None = None
+    """Why the member failed or left."""
+    request: Participant | None = None
+    """The pending quorum request."""
+    request_peer: bytes = b""
+    """The connection on which to answer the latest quorum request."""
+    has_requested: bool = False
+    idle_since: float = field(init=False)
+    """When the member's last quorum request ended or its step last changed, whichever is later."""
+    longest_step_s: float = 0.0
+    """The member's longest step time, excluding the time that it spent waiting for a quorum."""
+    answered_round: int = 0
+    """The sequence number of the last quorum request that was answered."""
+    answer: Quorum | None = None
+    answered_at: float = field(init=False)
+    answered_to: tuple[bytes, int] = (b"", 0)
+    """The connection and lighthouse epoch (generation number) with which ``answer`` was last sent.
 
-    def __init__(
-        self,
-        job_id: str,
-        replica_id: str,
-        incarnation: Incarnation,
-        state: MemberState,
-        now: float,
-    ) -> None:
-        self.job_id = job_id
-        self.replica_id = replica_id
-        self.incarnation = incarnation
-        self.state = state
-        self.state_since = now
-        self.slots: dict[int, Slot] = {}
-        """Ranks by group rank. Empty after a lighthouse restart, until the member reconnects."""
-        self.group_run = ""
-        """An ID shared by the ranks that were launched together. Empty for a group with one rank."""
-        self.group_world_size = 1
-        self.group_address = ""
-        """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
-        self.step = 0
-        """The step in the member's last heartbeat or request."""
-        self.idle_start_step = 0
-        """The value of ``step`` when ``idle_since`` was last set."""
-        self.cause: Cause | None = None
-        """Why the member failed or left."""
-        self.request: Participant | None = None
-        """The pending quorum request."""
-        self.request_peer = b""
-        """The connection on which to answer the latest quorum request."""
-        self.has_requested = False
-        self.idle_since = now
-        """When the member's last quorum request ended or its step last changed, whichever is later."""
-        self.longest_step_s = 0.0
-        """The member's longest step time, excluding the time that it spent waiting for a quorum."""
-        self.answered_round = 0
-        """The sequence number of the last quorum request that was answered."""
-        self.answer: Quorum | None = None
-        self.answered_at = now
-        self.answered_to = b"", 0
-        """The connection and lighthouse epoch (generation number) with which ``answer`` was last sent.
+    If either has changed, a retried request is answered again immediately.
+    """
+    stop_scope: StopScope = StopScope.NONE
+    """What to stop gracefully after the next step: nothing, this member, or the whole job."""
+    stop_reason: str = ""
+    stop_sent_step: int | None = None
+    """The step at which the member's ranks were told to stop, or stopped on their own.
 
-        If either has changed, a retried request is answered again immediately.
-        """
-        self.stop_scope = StopScope.NONE
-        """What to stop gracefully after the next step: nothing, this member, or the whole job."""
-        self.stop_reason = ""
-        self.stop_sent_step: int | None = None
-        """The step at which the member's ranks were told to stop, or stopped on their own.
+    None until then.
+    """
+    health: MemberHealth = field(default_factory=MemberHealth)
+    watchdog: Watchdog = field(init=False)
+    has_auto_timeout: bool = False  # whether the member's progress_timeout is "auto"
+    request_expires_at: float = inf
+    prior_requests: int = 0
+    """The number of earlier quorum requests by a process that is rejoining. 0 on its first join."""
+    provenance: Provenance | None = None
+    launch: Launch[Member] | None = None
+    has_exited: bool = False
+    """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
+    is_restarting: bool = False
+    """Whether the member is about to be restarted, because one of its nodes was evicted."""
 
-        None until then.
-        """
-        self.health = MemberHealth()
+    def __post_init__(self, now: float) -> None:
+        self.state_since = self.idle_since = self.answered_at = now
         self.watchdog = Watchdog(now)
-        self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
-        self.request_expires_at = inf
-        self.prior_requests = 0
-        """The number of earlier quorum requests by a process that is rejoining. 0 on its first join."""
-        self.provenance: Provenance | None = None
-        self.launch: Launch[Member] | None = None
-        self.has_exited = False
-        """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
-        self.is_restarting = False
-        """Whether the member is about to be restarted, because one of its nodes was evicted."""
 
     @property
     def group(self) -> str:
