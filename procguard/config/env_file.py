@@ -12,7 +12,7 @@ Error messages give the line number but never the content, which may be secret.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -54,49 +54,29 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 def parse_env_text(text: str) -> tuple[dict[str, str], list[str]]:
     variables: dict[str, str] = {}
     errors = []
-    for line, name, value, problem in _assignments(text):
-        if problem:
-            errors.append(f"has an error on line {line}: {problem}")
-        else:
-            variables[name] = value
-    return variables, errors
-
-
-def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
-    """Yield the line number, name, value, and error (empty if valid) of each assignment."""
     at, line, counted = 0, 1, 0
     while at < len(text):
         if blank := _BLANK_OR_COMMENT.match(text, at):
             at = blank.end()
             continue
         line, counted = line + text.count("\n", counted, at), at
-        name = _NAME.match(text, at)
-        if name is None:
-            yield line, "", "", "expected NAME=value; start comments with #"
-            at = _end_of_line(text, at)
-            continue
-        quoted = _QUOTED.match(text, name.end())
-        if quoted is None and _OPEN_QUOTE.match(text, name.end()):
-            yield (
-                line,
-                name[1],
-                "",
-                "unterminated quote; add the closing quote",
-            )
-            at = _end_of_line(text, at)
-        elif quoted is None:
-            at = _end_of_line(text, name.end())
-            yield line, name[1], _COMMENT.sub("", text[name.end() : at]).strip(), ""
+        problem = ""
+        if (name := _NAME.match(text, at)) is None:
+            problem = "expected NAME=value; start comments with #"
+        elif quoted := _QUOTED.match(text, name.end()):
+            at = quoted.end()
+            if _BLANK_OR_COMMENT.match(text, at):
+                variables[name[1]] = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_unescape, quoted[2])
+            else:
+                problem = "unexpected text after the closing quote; quote the entire value"
+        elif _OPEN_QUOTE.match(text, name.end()):
+            problem = "unterminated quote; add the closing quote"
         else:
-            value = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_unescape, quoted[2])
-            ended = _BLANK_OR_COMMENT.match(text, quoted.end())
-            yield (
-                line,
-                name[1],
-                value,
-                "" if ended else "unexpected text after the closing quote; quote the entire value",
-            )
-            at = ended.end() if ended else _end_of_line(text, quoted.end())
+            variables[name[1]] = _COMMENT.sub("", text[name.end() : _end_of_line(text, at)]).strip()
+        if problem:
+            errors.append(f"has an error on line {line}: {problem}")
+        at = _end_of_line(text, at)
+    return variables, errors
 
 
 def _end_of_line(text: str, at: int) -> int:
