@@ -35,7 +35,7 @@ class FlightRecorder:
         for group in groups:  # Gloo sends and receives show up only in the sequence number
             with suppress(AttributeError, RuntimeError):
                 numbers.append(group._get_sequence_number_for_group())
-        counters = statuses + [str(number) for number in numbers if number]
+        counters = [*map(str, statuses.values()), *(str(number) for number in numbers if number)]
         return counters and [*counters, str(self._last_compile_time())]
 
     def _last_compile_time(self) -> float:
@@ -51,16 +51,20 @@ class FlightRecorder:
             self._compiled_at = now
         return self._compiled_at
 
-    def _statuses(self) -> list[str]:
+    def _statuses(self) -> dict[str, Any]:
         try:
             self._find_groups()
             statuses = [
                 json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
             ]
-            return [str(group) for status in statuses for group in status.values()]
+            return {
+                f"{index}/{key}": group
+                for index, status in enumerate(statuses)
+                for key, group in status.items()
+            }
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
-            return []
+            return {}
 
     def is_initialized(self) -> bool:
         """Whether the default process group exists."""
@@ -71,20 +75,13 @@ class FlightRecorder:
         """Return each group's last enqueued and last completed sequence number, or None if unknown."""
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         self._is_active |= hasattr(c10d, "destroy_process_group")
-        self._statuses()
+        statuses = self._statuses()
         if self._has_failed:
             return None
         try:
-            statuses = [
-                json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
-            ]
             return {
-                f"{index}/{key}": (
-                    int(group["last_enqueued_collective"]),
-                    int(group["last_completed_collective"]),
-                )
-                for index, status in enumerate(statuses)
-                for key, group in status.items()
+                key: (int(group["last_enqueued_collective"]), int(group["last_completed_collective"]))
+                for key, group in statuses.items()
             }
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
@@ -118,15 +115,15 @@ class FlightRecorder:
             return None
 
     def _find_groups(self) -> None:
-        c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
-        if self._has_failed or not hasattr(c10d, "get_rank") or not c10d.is_initialized():
+        if self._has_failed or not self.is_initialized():
             return
         self._is_active = True
         if "0" in (os.environ.get("TORCH_FR_BUFFER_SIZE"), os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE")):
             raise LookupError("its buffer size is set to 0")
         if not self._dump_functions("_json"):
             raise LookupError("this version of PyTorch does not provide it")
-        names, ranks = dict(c10d._world.pg_names), dict(c10d._world.pg_group_ranks)
+        world = sys.modules["torch.distributed.distributed_c10d"]._world
+        names, ranks = dict(world.pg_names), dict(world.pg_group_ranks)
         self._members.update({name: sorted(ranks[group]) for group, name in names.items() if group in ranks})
 
     def _dump_functions(self, suffix: str) -> list[Any]:
