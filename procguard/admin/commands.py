@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable
 
 from procguard.admin.query import Target, ask, exchange
-from procguard.errors import LighthouseRejected, LighthouseUnreachable, ProtocolError, UsageError
+from procguard.errors import LighthouseRejected, LighthouseUnreachable, UsageError
 from procguard.transport.zmq.keys import VARIABLE
-from procguard.wire.codec import decode
+from procguard.wire.codec import try_decode
 from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult, clipped
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
 
@@ -144,10 +144,7 @@ def _subcommand(message: Kill | Drain) -> str:
 
 
 def _decode_result(frame: bytes) -> OperatorResult | None:
-    try:
-        answer = decode(frame)
-    except ProtocolError:
-        return None
+    answer = try_decode(frame)
     return answer.result if isinstance(answer, OperatorAnswer) else None
 
 

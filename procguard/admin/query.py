@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from enum import IntEnum
 from functools import partial
 from math import inf
@@ -32,7 +32,7 @@ from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
-from procguard.wire.codec import decode, encode
+from procguard.wire.codec import decode, encode, try_decode
 from procguard.wire.messages import Cause, Divergence, Incarnation, QuorumId
 from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
@@ -99,10 +99,7 @@ class Observer:
 
 
 def read_snapshot(frame: bytes) -> Snapshot | None:
-    with suppress(ProtocolError):
-        if isinstance(message := decode(frame), Snapshot):
-            return message
-    return None
+    return message if isinstance(message := try_decode(frame), Snapshot) else None
 
 
 def find(flag: str | None, keys: str | None = None) -> Target:

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from procguard.admin.query import FRAMES_MAX, Observer, read_snapshot
-from procguard.errors import ProtocolError, UsageError
+from procguard.errors import UsageError
 from procguard.guard.communication.base import (
     CommandAnswer,
     CommunicationAdapter,
@@ -41,7 +41,7 @@ from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
-from procguard.wire.codec import decode
+from procguard.wire.codec import try_decode
 from procguard.wire.legacy import is_legacy, version_mismatch
 from procguard.wire.messages import (
     DEFAULT_PORT,
@@ -367,10 +367,8 @@ class LighthouseAdapter(CommunicationAdapter):
         return heartbeats
 
     def _handle_notification(self, frame: bytes) -> None:
-        try:
-            batch = decode(frame[frame.find(b"\0") + 1 :])
-        except ProtocolError:
-            return  # sent by another ProcGuard version; _read_snapshot warns about that
+        # A frame of another ProcGuard version is skipped; _read_snapshot warns about that.
+        batch = try_decode(frame[frame.find(b"\0") + 1 :])
         if isinstance(batch, NoticeBatch):
             self._report_failures(batch.notices, notify=True)
 
