@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from procguard.admin.query import Target, ask, exchange
 from procguard.errors import LighthouseRejected, LighthouseUnreachable, UsageError
+from procguard.system.text import join_names
 from procguard.transport.zmq.keys import VARIABLE
 from procguard.wire.codec import try_decode
 from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult, clipped
@@ -102,8 +103,7 @@ def _format_live_replicas(jobs: tuple[JobView, ...], job_id: str) -> str:
         for member in job.members
         if job_id in ("", job.job_id) and member.state <= MemberState.SUSPECT
     ]
-    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
+    return join_names(names, NAMES_SHOWN_MAX) or "none"
 
 
 def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> None:

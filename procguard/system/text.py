@@ -25,10 +25,10 @@ def printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
 
 
-def join_names(names: Collection[str]) -> str:
+def join_names(names: Collection[str], count_max: int = JOINED_NAMES_MAX) -> str:
     """Join names with commas. A long list is cut off with "and N more"."""
-    left_out = len(names) - JOINED_NAMES_MAX
-    return ", ".join(islice(names, JOINED_NAMES_MAX)) + (f" and {left_out} more" if left_out > 0 else "")
+    left_out = len(names) - count_max
+    return ", ".join(islice(names, count_max)) + (f" and {left_out} more" if left_out > 0 else "")
 
 
 def format_duration(seconds: float) -> str:

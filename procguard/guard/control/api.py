@@ -17,6 +17,7 @@ from procguard.guard.control.protocol import Request
 from procguard.guard.control.snapshot import GuardSnapshot
 from procguard.process.log_offsets import LogPart
 from procguard.system.signals import signal_number
+from procguard.system.text import join_names
 
 NAMES_SHOWN_MAX = 20
 EVENTS_COUNT_MAX = 1_000
@@ -208,5 +209,4 @@ def unknown_worker_message(name: str, known_ids: Sequence[str]) -> str:
         return f"no worker {name[:80]!r}: this guard has none"
     if near := difflib.get_close_matches(name, known_ids, 3, 0.5):
         return f"no worker {name[:80]!r}; did you mean {' or '.join(near)}?"
-    more = f" and {len(known_ids) - NAMES_SHOWN_MAX} more" if len(known_ids) > NAMES_SHOWN_MAX else ""
-    return f"no worker {name[:80]!r}; known workers: {', '.join(known_ids[:NAMES_SHOWN_MAX])}{more}"
+    return f"no worker {name[:80]!r}; known workers: {join_names(known_ids, NAMES_SHOWN_MAX)}"

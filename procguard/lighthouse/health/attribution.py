@@ -175,5 +175,4 @@ def _greedy_cover(edges: set[frozenset[str]], names: Sequence[str]) -> tuple[str
 
 def format_replicas(names: Sequence[str]) -> str:
     """Format names as ``replica a`` or ``replicas a, b``, truncating long lists."""
-    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-    return f"replica{'s' if len(names) > 1 else ''} {join_names(names[:NAMES_SHOWN_MAX])}{more}"
+    return f"replica{'s' if len(names) > 1 else ''} {join_names(names, NAMES_SHOWN_MAX)}"
