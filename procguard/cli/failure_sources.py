@@ -17,12 +17,7 @@ from procguard.admin.query import Target, ask, find, parsed, timeout_of
 from procguard.cli.status_and_kill import NO_GUARD, lighthouse_env_is_set
 from procguard.env import parse_name, parse_path
 from procguard.errors import GuardUnreachable, LighthouseUnreachable, ProcGuardError, UsageError
-from procguard.guard.cli.find_guard import (
-    configured_state_file,
-    find_guard,
-    sole_running_guard,
-    specified_guard,
-)
+from procguard.guard.cli.find_guard import configured_state_file, find_guard, selected_guard
 from procguard.guard.control.client import ControlClient
 from procguard.guard.monitoring.reports import DIRECTORY_NAME, FailureReports
 from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
@@ -112,7 +107,7 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
         return Sources(guard, target, job_id, timeout_s)
     is_named = lighthouse_env_is_set()
     try:
-        local_guard = specified_guard(None, None) or sole_running_guard()
+        local_guard = selected_guard()
     except UsageError:  # more than one guard is running
         if not is_named:
             raise

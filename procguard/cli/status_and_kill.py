@@ -23,14 +23,7 @@ import click
 
 from procguard.env import LIGHTHOUSE_PORT, Variable
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
-from procguard.guard.cli.find_guard import (
-    START_HINT,
-    find_guard,
-    guard_flags,
-    not_empty,
-    sole_running_guard,
-    specified_guard,
-)
+from procguard.guard.cli.find_guard import START_HINT, find_guard, guard_flags, not_empty, selected_guard
 
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 DIRECTORY_KEY = "procguard.checkpoint_dir"
@@ -59,7 +52,7 @@ def choose_guard(
         return find_guard(config, socket)
     if lighthouse or lighthouse_env_is_set():
         return None
-    return specified_guard(None, None) or sole_running_guard()
+    return selected_guard()
 
 
 def lighthouse_env_is_set() -> bool:
@@ -68,7 +61,7 @@ def lighthouse_env_is_set() -> bool:
 
 def _local_guard_is_running() -> bool:
     try:
-        return (specified_guard(None, None) or sole_running_guard()) is not None
+        return selected_guard() is not None
     except UsageError:  # several guards are running
         return True
 

@@ -43,8 +43,7 @@ def find_guard(config: str | None = None, socket: str | None = None) -> Path:
         UsageError: The options conflict, or several guards are running and none is selected.
         GuardUnreachable: No guard is running, or none is running with the ``--config`` file.
     """
-    found = specified_guard(config, socket) or sole_running_guard()
-    if found:
+    if found := selected_guard(config, socket):
         return found
     raise GuardUnreachable(
         f"no guard is running for this user ({_current_user()}). {START_HINT}, or use --socket PATH or "
@@ -52,8 +51,8 @@ def find_guard(config: str | None = None, socket: str | None = None) -> Path:
     )
 
 
-def specified_guard(config: str | None, socket: str | None) -> Path | None:
-    """Return the socket given by ``--config``, ``--socket`` or ``PROCGUARD_GUARD_SOCKET``, or None."""
+def selected_guard(config: str | None = None, socket: str | None = None) -> Path | None:
+    """Like ``find_guard``, but returns None if nothing selects a guard and none is running."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
@@ -61,7 +60,7 @@ def specified_guard(config: str | None, socket: str | None) -> Path | None:
     if config:
         return _find_by_config(parse_path(config))
     variable = GUARD_SOCKET.read(os.environ)
-    return variable if isinstance(variable, Path) else None
+    return variable if isinstance(variable, Path) else sole_running_guard()
 
 
 def sole_running_guard() -> Path | None:
