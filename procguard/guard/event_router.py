@@ -60,7 +60,7 @@ class EventRouter:
         self._monitor.set_status_callback(self._event_log.add_health)
         self._monitor.set_failure_details_callback(self.monitor_failures)
         self._recovery.subscribe(self._event_log.add_recovery)
-        self._adapter.set_heartbeat_callback(self._on_heartbeat)
+        self._adapter.set_heartbeat_callback(self._monitor.heartbeat)
         self._adapter.set_failure_callback(self.adapter_failures)
 
     def open_adapter(self, adapter_type: str, worker_ids: Iterable[str]) -> None:
@@ -140,9 +140,6 @@ class EventRouter:
         """
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
-
-    def _on_heartbeat(self, worker_id: str) -> None:
-        self._monitor.heartbeat(worker_id)
 
     def adapter_failures(self, failures: Sequence[WorkerFailure]) -> None:
         """Handle failures that the adapter reported. Runs on the adapter's thread."""

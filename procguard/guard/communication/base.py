@@ -29,7 +29,7 @@ from procguard.errors import UsageError
 
 _log = logging.getLogger(__name__)
 
-HeartbeatCallback = Callable[[str], None]
+HeartbeatCallback = Callable[[str], object]
 """Receives the worker ID of each heartbeat."""
 FailureCallback = Callable[["Sequence[WorkerFailure]"], None]
 CommandCallback = Callable[[str, Mapping[str, Any]], Any]

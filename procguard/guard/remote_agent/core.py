@@ -210,9 +210,11 @@ class LauncherCore:
         self.events: tuple[RemoteEvent, ...] = ()
         self._policy = policy
         self._jitter = jitter
-        self._guard: Registered | None = None
+        self.guard: Registered | None = None
+        """The guard's registration response, or None if the remote agent must register."""
         self._guard_has_recovery = False
-        self._timeout_s = 0.0
+        self.timeout_s = 0.0
+        """The guard's heartbeat timeout, or 0 before the first registration."""
         self._last_response_at = -inf
         self._failure: _Failure | None = None
         self._shutting_down = False
@@ -233,8 +235,8 @@ class LauncherCore:
             case GuardAnswered():
                 self._on_heartbeat_response(event.heartbeat, event.answer, now)
             case RegistrationLost():
-                if self._guard is not None and self._guard.epoch == event.epoch:
-                    self._guard = None
+                if self.guard is not None and self.guard.epoch == event.epoch:
+                    self.guard = None
             case CommandDone():
                 self._on_command_done(event)
             case ShuttingDown():
@@ -246,16 +248,6 @@ class LauncherCore:
         return (Save(self.record), *effects) if self.record != before else tuple(effects)
 
     # --- status
-
-    @property
-    def guard(self) -> Registered | None:
-        """The guard's registration response, or None if the remote agent must register."""
-        return self._guard
-
-    @property
-    def timeout_s(self) -> float:
-        """The guard's heartbeat timeout, or 0 before the first registration."""
-        return self._timeout_s
 
     @property
     def next_event(self) -> int:
@@ -274,21 +266,21 @@ class LauncherCore:
 
     def is_connected(self, now: float) -> bool:
         """Return whether the guard has responded within its heartbeat timeout."""
-        return now < self._last_response_at + self._timeout_s
+        return now < self._last_response_at + self.timeout_s
 
     def next_deadline(self) -> float:
         """Return when the next ``Tick`` is due."""
         if self._failure is None:
             return inf
-        return min(self._last_response_at + self._timeout_s, self._failure.at + GUARD_RESTART_TIMEOUT_S)
+        return min(self._last_response_at + self.timeout_s, self._failure.at + GUARD_RESTART_TIMEOUT_S)
 
     def heartbeat(self, worker: WorkerReport, wait_s: float) -> Heartbeat | None:
         """Return the next heartbeat, or None if the remote agent must register first."""
-        if self._guard is None:
+        if self.guard is None:
             return None
         return Heartbeat(
             launcher_id=self.record.launcher_id,
-            epoch=self._guard.epoch,
+            epoch=self.guard.epoch,
             received=self.record.received,
             worker=worker,
             events=self.events[:EVENTS_COUNT_MAX],
@@ -369,14 +361,14 @@ class LauncherCore:
     # --- the guard
 
     def _on_registered(self, answer: Registered, now: float) -> None:
-        self._guard, self._last_response_at = answer, now
-        self._guard_has_recovery, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
+        self.guard, self._last_response_at = answer, now
+        self._guard_has_recovery, self.timeout_s = answer.recovers, answer.heartbeat_timeout_s
         if answer.epoch != self.record.epoch:  # a restarted guard resets its command numbers
             self._update_record(epoch=answer.epoch, received=0, pending=(), results=())
 
     def _on_heartbeat_response(self, heartbeat: Heartbeat, answer: HeartbeatAnswer, now: float) -> None:
         """Handle a heartbeat response. Responses may arrive out of order."""
-        if self._guard is None or answer.epoch != self._guard.epoch or heartbeat.epoch != answer.epoch:
+        if self.guard is None or answer.epoch != self.guard.epoch or heartbeat.epoch != answer.epoch:
             return
         self._last_response_at = now
         self.events = tuple([event for event in self.events if event.seq > answer.event_seq])

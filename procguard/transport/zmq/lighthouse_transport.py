@@ -117,12 +117,12 @@ class ZmqLighthouseTransport:
         self._monitor = watch_handshakes(self._context, self._router)
         self._wakeup = Wakeup()
         try:
-            self._port = bind_socket(self._router, bind, port)
-            self._notice_port = self._bind_notice_port(bind, port)
+            self.port = bind_socket(self._router, bind, port)
+            self.notice_port = self._bind_notice_port(bind, port)
         except UsageError:
             self.close()
             raise
-        self._handshakes = HandshakeTracker(self._port, self._notice_port, with_keys=keys is not None)
+        self._handshakes = HandshakeTracker(self.port, self.notice_port, with_keys=keys is not None)
         self._shared: tuple[bytes, zmq.Frame] = b"", zmq.Frame()
         """The last large payload that was sent, and the ``zmq.Frame`` that its recipients share."""
         self._in_multipart = False
@@ -149,19 +149,11 @@ class ZmqLighthouseTransport:
     def _bind_notice_port(self, bind: str, port: int) -> int:
         """Bind the notification port, preferably ``port + 1``, which members try by default."""
         try:
-            return self._notices.listen(self._router, bind, self._port + 1)
+            return self._notices.listen(self._router, bind, self.port + 1)
         except UsageError:
             if port:
                 raise
             return self._notices.listen(self._router, bind, 0)
-
-    @property
-    def port(self) -> int:
-        return self._port
-
-    @property
-    def notice_port(self) -> int:
-        return self._notice_port
 
     def wait(self, timeout_s: float) -> None:
         self._ready = self._poll(timeout_s)

@@ -71,7 +71,7 @@ class ZmqRankServer:
         except UsageError:
             self.close()
             raise
-        self._address = endpoint(host, port).removeprefix("tcp://")
+        self.address = endpoint(host, port).removeprefix("tcp://")
 
     def _listen(self, host: str, bind: str | None, port: int) -> int:
         *others, last = candidate_ports(port)
@@ -87,10 +87,6 @@ class ZmqRankServer:
             return bind_socket(self._router, host, port, BIND_ERROR_HINTS)
         except UsageError:
             return bind_socket(self._router, ALL_INTERFACES, port, BIND_ERROR_HINTS)
-
-    @property
-    def address(self) -> str:
-        return self._address
 
     def fileno(self) -> int:
         return self._epoll.fileno() if self._epoll else int(self._router.get(zmq.FD))
