@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -136,7 +136,9 @@ def fake_guard(
 ) -> Iterator[tuple[ControlServer, FakeCommands]]:
     """Serve a fake guard whose state file is in ``directory``."""
     commands = commands or FakeCommands()
-    with ControlServer(commands, directory / "s.json", config=config, directories=folders) as server:
+    server = ControlServer(commands, directory / "s.json", config=config, directories=folders)
+    server.start()
+    with closing(server):
         try:
             yield server, commands
         finally:

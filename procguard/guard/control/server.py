@@ -117,13 +117,6 @@ class ControlServer:
         if self._registry_entry_path:
             _remove(self._registry_entry_path)
 
-    def __enter__(self) -> ControlServer:
-        self.start()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
     # --- connections
 
     def _accept_all(self) -> None:
