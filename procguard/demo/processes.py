@@ -17,7 +17,9 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 import psutil
 
@@ -49,40 +51,29 @@ CLEARED_PREFIXES = (
 """Environment variables with these prefixes are removed, so that user settings cannot affect the demo."""
 
 
+@dataclass
 class ReplicaProcess:
     """One rank of a replica, with its output log and its journal (training events as JSON lines)."""
 
-    def __init__(
-        self,
-        replica_id: str,
-        rank: int,
-        name: str,
-        process: subprocess.Popen[bytes],
-        log: Path,
-        journal: Path,
-    ) -> None:
-        self.replica_id = replica_id
-        self.rank = rank
-        self.name = name
-        self.process = process
-        self.log = log
-        self.is_exit_expected = False
-        """True if the demo killed any rank of this replica, in which case every exit code is acceptable."""
-        self._journal = journal.open("rb")
-        self._partial_line = b""
+    replica_id: str
+    rank: int
+    name: str
+    process: subprocess.Popen[bytes]
+    log: Path
+    journal: BinaryIO
+    is_exit_expected: bool = False
+    """True if the demo killed any rank of this replica, in which case every exit code is acceptable."""
+    _partial_line: bytes = b""
 
     def entries(self) -> Iterator[Entry]:
         """Yield the journal entries written since the last call."""
-        *lines, self._partial_line = (self._partial_line + self._journal.read()).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + self.journal.read()).split(b"\n")
         for line in lines:
             yield parse(self.name, line.decode())
 
-    def close(self) -> None:
-        self._journal.close()
-
 
 class Processes:
-    """A context manager that runs the demo's processes in ``directory``.
+    """Runs the demo's processes in ``directory``, until ``close`` is called.
 
     Args:
         ranks: The number of processes per replica.
@@ -162,7 +153,9 @@ class Processes:
         command = ["procguard.demo.train_digits", *(f"--{key}={value}" for key, value in options.items())]
         log = self.directory / f"{stem}.log"
         process = self._start(command, log, environ)
-        self.replica_processes.append(ReplicaProcess(replica_id, rank, name, process, log, journal))
+        self.replica_processes.append(
+            ReplicaProcess(replica_id, rank, name, process, log, journal.open("rb"))
+        )
 
     def group(self, replica_id: str) -> list[ReplicaProcess]:
         """Return the processes from the replica's latest start, in rank order."""
@@ -220,13 +213,7 @@ class Processes:
         for helper in self._helpers:
             helper.close()
         for rank_process in self.replica_processes:
-            rank_process.close()
-
-    def __enter__(self) -> Processes:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+            rank_process.journal.close()
 
     def _start(self, command: Sequence[str], log: Path, environ: dict[str, str]) -> subprocess.Popen[bytes]:
         with log.open("ab") as output:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import signal
 import time
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -59,9 +60,10 @@ def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
     began_at = time.monotonic()
     abort_reason, final_snapshot = "", None
     port = free_port() if options.outage_s else 0
-    with Processes(
+    processes = Processes(
         directory, ranks=options.ranks, proactive=options.proactive, seed=options.seed, port=port
-    ) as processes:
+    )
+    with closing(processes):
         run = _Run(processes, history, view, options.outage_s)
         try:
             run.start(replica_ids)
