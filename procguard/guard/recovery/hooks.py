@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
 from typing import Any, Protocol
 
 from procguard.guard.recovery.workers import Clock, EnvironmentOf
@@ -118,21 +119,16 @@ def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
 
     Raises ``HookTimeout`` if the hook hangs. Its thread is then abandoned.
     """
-    results: list[Any] = []
-    errors: list[BaseException] = []
+    future: Future[Any] = Future()
 
     def run() -> None:
         _thread_local.runs_hook = True
         try:
-            results.append(hook())
+            future.set_result(hook())
         except BaseException as error:  # noqa: BLE001 - re-raised on the calling thread
-            errors.append(error)
+            future.set_exception(error)
 
-    thread = threading.Thread(target=run, name="procguard-hook", daemon=True)
-    thread.start()
-    thread.join(timeout_s)
-    if errors:
-        raise errors[0]
-    if not results:
+    threading.Thread(target=run, name="procguard-hook", daemon=True).start()
+    if not wait([future], timeout_s).done:
         raise HookTimeout
-    return results[0]
+    return future.result()
