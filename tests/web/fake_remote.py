@@ -78,7 +78,15 @@ class FakeRemote:
 
     def remote_workers(self) -> list[RemoteWorkerView]:
         return [
-            RemoteWorkerView(worker_id, known.host, known.pid, known.command, True, 1.0, 2.0)
+            RemoteWorkerView(
+                worker_id=worker_id,
+                host=known.host,
+                launcher_pid=known.pid,
+                command=known.command,
+                connected=True,
+                registered_at=1.0,
+                heard_at=2.0,
+            )
             for worker_id, known in self.known.items()
         ]
 

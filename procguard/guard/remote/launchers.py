@@ -19,7 +19,8 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+
+from pydantic import BaseModel
 
 from procguard.config.worker import WorkerConfig, error_file_of, parse_worker
 from procguard.errors import Conflict, NotRegistered, UsageError
@@ -54,7 +55,7 @@ SETTINGS_USED_BY_GUARD = frozenset(
 )
 
 
-class RemoteWorkerView(NamedTuple):
+class RemoteWorkerView(BaseModel):
     """A launcher and its worker, for display. Times are Unix seconds on the guard's machine."""
 
     worker_id: str

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel
@@ -33,16 +33,9 @@ from procguard.web.pools import Pools
 from procguard.web.snapshots import Snapshots
 
 
-class RemoteWorker(BaseModel):
+class RemoteWorker(RemoteWorkerView):
     """A remote worker and its launcher. Times are Unix seconds on the guard's clock."""
 
-    worker_id: str
-    host: str
-    launcher_pid: int
-    command: tuple[str, ...]
-    connected: bool
-    registered_at: float
-    heard_at: float
     worker: WorkerSnapshot | None
 
 
@@ -120,7 +113,8 @@ class LauncherRoutes:
         """List remote workers and their launchers."""
         views = await self._pools.read(self._remote.remote_workers)
         snapshots = {worker.worker_id: worker for worker in (await self._snapshots.get()).workers}
-        return json_answer({"workers": [_remote_worker_json(view, snapshots) for view in views]})
+        workers = [{**dict(view), "worker": snapshots.get(view.worker_id)} for view in views]
+        return json_answer({"workers": workers})
 
     async def forget(self, worker_id: str) -> None:
         """Remove a remote worker whose machine is permanently gone."""
@@ -151,10 +145,6 @@ class LauncherRoutes:
         future = self._pending_polls.pop(worker_id, None)
         if future is not None and not future.done():
             future.set_result(None)
-
-
-def _remote_worker_json(view: RemoteWorkerView, snapshots: dict[str, WorkerSnapshot]) -> dict[str, Any]:
-    return {**view._asdict(), "worker": snapshots.get(view.worker_id)}
 
 
 _BINARY_BODY_SCHEMA = {
