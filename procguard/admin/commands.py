@@ -13,9 +13,10 @@ import time
 from collections.abc import Callable
 
 from procguard.admin.query import Target, ask, exchange
-from procguard.errors import LighthouseRejected, LighthouseUnreachable, ProtocolError, UsageError
+from procguard.errors import LighthouseRejected, LighthouseUnreachable, UsageError
+from procguard.system.text import join_names
 from procguard.transport.zmq.keys import VARIABLE
-from procguard.wire.codec import decode
+from procguard.wire.codec import try_decode
 from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult, clipped
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
 
@@ -102,8 +103,7 @@ def _format_live_replicas(jobs: tuple[JobView, ...], job_id: str) -> str:
         for member in job.members
         if job_id in ("", job.job_id) and member.state <= MemberState.SUSPECT
     ]
-    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
+    return join_names(names, NAMES_SHOWN_MAX) or "none"
 
 
 def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
@@ -144,10 +144,7 @@ def _subcommand(message: Kill | Drain) -> str:
 
 
 def _decode_result(frame: bytes) -> OperatorResult | None:
-    try:
-        answer = decode(frame)
-    except ProtocolError:
-        return None
+    answer = try_decode(frame)
     return answer.result if isinstance(answer, OperatorAnswer) else None
 
 
