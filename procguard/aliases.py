@@ -173,6 +173,7 @@ MOVED = {
     "agent.worker_hook": "agent.workers.hook",
     "agent.worker_monitor": "agent.group.monitor",
     "agent.worker_runner": "agent.group.runner",
+    "client.membership.connect": "client.membership.membership",
     "config.guard": "guard.config.schema",
     "guard.remote.api": "guard.remote.launchers",
     "lighthouse.roster": "lighthouse.node_list",

@@ -26,10 +26,9 @@ from typing import Any, Literal
 
 from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
 from procguard.client.job_key import find_job_key, key_for
-from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
-from procguard.client.membership.membership import Identity, Membership
+from procguard.client.membership.membership import Membership
 from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, parse_may_differ, should_heal_divergence
 from procguard.client.step.process_group import ProcessGroup, as_process_group
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
@@ -184,14 +183,14 @@ class Manager(Replica):
             options.quorum_timeout,
             options.quorum_retries,
             options.max_retries,
-            learns_progress=options.progress_timeout == "auto",
+            learns_progress=options.has_auto_timeout,
             may_differ=parse_may_differ(may_differ),
             authenticates=options.keys is not None,
             on_nonfinite=options.on_nonfinite,
         )
         host = hostname or pg.given_host
         host = host or local_address_toward(
-            options.lighthouse.host, options.lighthouse.port, options.connect_timeout.total_seconds()
+            options.lighthouse.host, options.lighthouse.port, options.connect_timeout_s
         )
         transport = checkpoint_transport or HTTPTransport(options.timeout)
         try:
@@ -229,12 +228,12 @@ class Manager(Replica):
     def _choose_keys(self, options: ManagerOptions, checkpoint_dir: str = "") -> MemberKeys | None:
         settings, address = TrainerSettings.read(), options.lighthouse
         if options.keys is None and (directory := checkpoint_dir or settings.checkpoint_dir):
-            timeout_s = options.connect_timeout.total_seconds()
+            timeout_s = options.connect_timeout_s
             return find_job_key(address, options.lighthouse_description, str(directory), settings, timeout_s)
         return key_for(address, options.keys, settings)
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
-        return join(options, host, observer)
+        return Membership(options, host, observer)
 
     def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
         """Leave the job gracefully. The other replicas continue without waiting.
@@ -254,33 +253,3 @@ def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     from procguard.client.healing.tensor_sums import device_sums as torch_device_sums  # imports torch
 
     return torch_device_sums(tensors, row_bytes)
-
-
-def join(options: ManagerOptions, advertised_host: str, observer: FailureObserver) -> Membership:
-    """Register with the lighthouse. ``advertised_host`` is the address at which peers reach this machine.
-
-    Raises:
-        LighthouseUnreachable, LighthouseRejected: registration did not succeed within ``connect_timeout``.
-    """
-    identity = Identity(
-        options.job_id,
-        options.replica_id,
-        options.min_replica_size,
-        options.progress_timeout_s,
-        options.group_rank,
-        options.group_world_size,
-        options.group_run,
-        options.provenance,
-        options.departure_file,
-        options.progress_timeout == "auto",
-    )
-    endpoint = Endpoint(options.lighthouse, options.lighthouse_description, options.keys)
-    timeout_s = options.connect_timeout.total_seconds()
-    return become_member(
-        endpoint,
-        identity,
-        advertised_host,
-        observer,
-        connect_timeout_s=timeout_s,
-        proactive=options.proactive,
-    )

@@ -11,9 +11,9 @@ import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from pathlib import Path
 from typing import Literal
 
+from procguard.client.membership.membership import MemberOptions
 from procguard.client.step.work import require_positive_timedelta
 from procguard.env import (
     Address,
@@ -28,7 +28,6 @@ from procguard.errors import UsageError
 from procguard.system.proc import process_name
 from procguard.transport.address_file import current_address
 from procguard.transport.zmq.key_files import member_keys
-from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.messages import Provenance, clipped
 
 RUN_JOB_ID = "PROCGUARD_RUN_JOB_ID"
@@ -42,49 +41,19 @@ the lighthouse.
 """
 
 
-@dataclass(frozen=True)
-class ManagerOptions:
-    lighthouse: Address
-    lighthouse_description: str
-    """The lighthouse's address for error messages, such as ``"host:29510 (from PROCGUARD_LIGHTHOUSE)"``."""
-    job_id: str
-    replica_id: str
-    group_rank: int
-    group_world_size: int
-    group_run: str
-    """Identifies one launch of the replica group. It is the same on all of the group's ranks."""
-    min_replica_size: int
+@dataclass(frozen=True, kw_only=True)
+class ManagerOptions(MemberOptions):
     timeout: timedelta
     quorum_timeout: timedelta
-    connect_timeout: timedelta
     quorum_retries: int
     max_retries: int | None
     progress_timeout: timedelta | Literal["auto"] | None
-    proactive: bool
-    """Whether to abort collectives as soon as a peer fails, instead of letting them time out."""
     hostname: str | None
-    keys: MemberKeys | None
-    """This replica's authentication keys, or None if authentication is off."""
-    check_state_every: int = 0
+    check_state_every: int
     """Compare the replicas' training states every N steps. 0 disables the check."""
-    stop_at: int | None = None
+    stop_at: int | None
     """The Unix time at which to request a graceful stop, if any."""
-    on_nonfinite: OnNonfinite = "ignore"
-    provenance: Provenance | None = None
-    """Metadata from the launcher, such as this trainer's replica group and restart attempt."""
-    departure_file: Path | None = None
-    """The file in which this trainer records why it left the job."""
-
-    @property
-    def progress_timeout_s(self) -> float:
-        """The progress timeout in seconds, or 0 if it is disabled.
-
-        With ``progress_timeout="auto"``, the lighthouse derives the limit from the step time. This property
-        then returns the collective timeout, which the lighthouse uses as an upper bound if the replica saves
-        snapshots or checkpoints.
-        """
-        limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
-        return 0.0 if limit is None else limit.total_seconds()
+    on_nonfinite: OnNonfinite
 
     @classmethod
     def resolve(
@@ -127,6 +96,8 @@ class ManagerOptions:
             policy = parse_on_nonfinite("ignore" if on_nonfinite is None else on_nonfinite)
         except UsageError as error:
             raise UsageError(f"on_nonfinite: {error}") from None
+        timeout = require_positive_timedelta("timeout", settings.timeout or timeout)
+        progress_limit = timeout if progress == "auto" else progress
         return cls(
             lighthouse=lighthouse,
             lighthouse_description=where,
@@ -136,16 +107,18 @@ class ManagerOptions:
             group_world_size=world_size,
             group_run=_group_run_id(settings) if world_size > 1 else "",
             min_replica_size=_validate_int("min_replica_size", min_replica_size, minimum=1),
-            timeout=require_positive_timedelta("timeout", settings.timeout or timeout),
+            timeout=timeout,
             quorum_timeout=require_positive_timedelta(
                 "quorum_timeout", settings.quorum_timeout or quorum_timeout
             ),
-            connect_timeout=require_positive_timedelta(
+            connect_timeout_s=require_positive_timedelta(
                 "connect_timeout", settings.connect_timeout or connect_timeout
-            ),
+            ).total_seconds(),
             quorum_retries=_validate_int("quorum_retries", retries),
             max_retries=None if max_retries is None else _validate_int("max_retries", max_retries),
             progress_timeout=progress,
+            progress_timeout_s=0.0 if progress_limit is None else progress_limit.total_seconds(),
+            has_auto_timeout=progress == "auto",
             check_state_every=_validate_int("check_state_every", every),
             stop_at=settings.stop_at,
             on_nonfinite=settings.on_nonfinite or policy,

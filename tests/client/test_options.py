@@ -58,7 +58,6 @@ def test_optional_settings_use_their_defaults_if_no_argument_or_environment_vari
     [
         ("PROCGUARD_TIMEOUT_SEC", "7", "timeout", "timeout", timedelta(seconds=7)),
         ("PROCGUARD_QUORUM_TIMEOUT_SEC", "7", "quorum_timeout", "quorum_timeout", timedelta(seconds=7)),
-        ("TORCHFT_CONNECT_TIMEOUT_SEC", "7", "connect_timeout", "connect_timeout", timedelta(seconds=7)),
         ("PROCGUARD_PROGRESS_TIMEOUT_SEC", "7", "progress_timeout", "progress_timeout", timedelta(seconds=7)),
         ("PROCGUARD_PROGRESS_TIMEOUT_SEC", "auto", "progress_timeout", "progress_timeout", "auto"),
     ],
@@ -68,6 +67,17 @@ def test_timeout_environment_variables_override_arguments(
 ) -> None:
     assert getattr(resolve({variable: text}, **{argument: MINUTE}), field) == value
     assert getattr(resolve(**{argument: MINUTE}), field) == MINUTE
+
+
+def test_the_connect_timeout_environment_variable_overrides_the_argument() -> None:
+    assert resolve({"TORCHFT_CONNECT_TIMEOUT_SEC": "7"}, connect_timeout=MINUTE).connect_timeout_s == 7
+    assert resolve(connect_timeout=MINUTE).connect_timeout_s == 60
+
+
+@pytest.mark.parametrize(("given", "limit_s"), [(None, 0), (timedelta(seconds=7), 7), ("auto", 60)])
+def test_an_automatic_progress_timeout_is_bounded_by_the_collective_timeout(given: Any, limit_s: int) -> None:
+    options = resolve(progress_timeout=given)
+    assert (options.progress_timeout_s, options.has_auto_timeout) == (limit_s, given == "auto")
 
 
 def test_the_quorum_retries_environment_variable_overrides_the_argument_even_if_it_is_0() -> None:

@@ -7,21 +7,17 @@ keys, so these are read from environment variables.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import timedelta
 
 from procguard.adapters.torchft.messages import GroupDescription
 from procguard.client.job_key import key_for
-from procguard.client.manager import join
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
-from procguard.client.membership.membership import Membership
-from procguard.client.options import DEFAULT_JOB, ManagerOptions, provenance_of
+from procguard.client.membership.membership import MemberOptions, Membership
+from procguard.client.options import DEFAULT_JOB, provenance_of
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
-
-UNUSED_TIMEOUT = timedelta(days=1)
 
 
 @dataclass(frozen=True)
@@ -61,7 +57,7 @@ def become_member(
     """
     endpoint = make_endpoint(group.lighthouse, group.replica_id)
     found = TrainerSettings.read()
-    options = ManagerOptions(
+    options = MemberOptions(
         lighthouse=endpoint.address,
         lighthouse_description=endpoint.display_address,
         job_id=endpoint.job_id,
@@ -69,18 +65,11 @@ def become_member(
         group_rank=group_rank,
         group_world_size=group.world_size,
         group_run=group.run if group.world_size > 1 else "",
-        min_replica_size=0,  # only the lighthouse's ``min_replicas`` applies here
-        timeout=UNUSED_TIMEOUT,
-        quorum_timeout=UNUSED_TIMEOUT,
-        connect_timeout=timedelta(seconds=connect_timeout_s),
-        quorum_retries=0,
-        max_retries=None,
-        progress_timeout=None,
+        connect_timeout_s=connect_timeout_s,
         proactive=found.proactive_recovery is not False,
-        hostname=None,
         keys=endpoint.keys,
         provenance=provenance_of(found),
         departure_file=found.departure_file,
     )
     host = local_address_toward(endpoint.address.host, endpoint.address.port, connect_timeout_s)
-    return join(options, host, observer)
+    return Membership(options, host, observer)

@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from procguard.adapters.torchft.arguments import check_int, check_str, to_seconds, translate_errors
-from procguard.adapters.torchft.connect import Endpoint, become_member, make_endpoint
+from procguard.adapters.torchft.connect import Endpoint, make_endpoint
 from procguard.adapters.torchft.messages import (
     MANAGER,
     MANAGER_VERSION,
@@ -181,7 +181,7 @@ class ManagerClient:
                 f"world_size ({group.world_size})"
             )
         self._joined_ranks.add(group_rank)
-        return join_rank(group, group_rank, self._connect_timeout_s, become_member)
+        return join_rank(group, group_rank, self._connect_timeout_s)
 
     def _get_group(self) -> GroupDescription:
         with self._lock:

@@ -17,7 +17,7 @@ import weakref
 from datetime import timedelta
 
 from procguard.adapters.torchft.arguments import parse_bind, to_seconds, translate_errors
-from procguard.adapters.torchft.connect import become_member, make_endpoint
+from procguard.adapters.torchft.connect import make_endpoint
 from procguard.adapters.torchft.messages import (
     MANAGER,
     CheckpointAddress,
@@ -91,7 +91,7 @@ class ManagerServer:
                 store_address=store_addr,
             )
             try:
-                join_rank(group, 0, connect_s, become_member)
+                join_rank(group, 0, connect_s)
             except BaseException:
                 server.close()
                 raise

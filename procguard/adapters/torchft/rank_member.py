@@ -20,12 +20,12 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple, Protocol
 
+from procguard.adapters.torchft.connect import become_member
 from procguard.adapters.torchft.messages import GroupDescription
 from procguard.adapters.torchft.quorum_result import compute_quorum_result, weights_version
 from procguard.adapters.torchft.results import QuorumResult, encode_member_data
 from procguard.client.departure import leave_reason
 from procguard.client.group.client import VotesMissing
-from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.machine import (
@@ -38,8 +38,6 @@ from procguard.client.step.machine import (
 from procguard.client.step.restart import check_restart
 from procguard.errors import QuorumTimeout, ReplicaGroupLost
 from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
-
-Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 QUORUM_REUSE_INTERVAL_MAX_S = 5.0
 """If two ``quorum`` calls are further apart than this, the second call requests a single-use quorum.
@@ -87,15 +85,8 @@ class RankMember:
         LighthouseUnreachable, LighthouseRejected: the rank could not join within ``connect_timeout_s``.
     """
 
-    def __init__(
-        self,
-        group: GroupDescription,
-        group_rank: int,
-        connect_timeout_s: float,
-        join: Join,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._clock = clock
+    def __init__(self, group: GroupDescription, group_rank: int, connect_timeout_s: float) -> None:
+        self._clock: Callable[[], float] = time.monotonic
         self._group = group
         self._group_rank = group_rank
         self._machine = StepMachine(StepOptions(), group.replica_id, group_rank, group.world_size)
@@ -106,7 +97,7 @@ class RankMember:
         self._entered: _EnteredQuorum | None = None
         self._abort = FencedAbort(group.replica_id, self, None, lambda: self._origin.step, self._call_later)
         self._membership: Membership | None = None
-        self._membership = join(group, group_rank, connect_timeout_s, self._abort)
+        self._membership = become_member(group, group_rank, connect_timeout_s, self._abort)
 
     def abort_on_failure(self, collectives: Abortable) -> None:
         """Abort these collectives when a member of the current quorum fails."""
@@ -315,12 +306,12 @@ _members: dict[tuple[str, int], RankMember] = {}
 _members_lock = threading.Lock()
 
 
-def join_rank(group: GroupDescription, group_rank: int, timeout_s: float, join: Join) -> RankMember:
+def join_rank(group: GroupDescription, group_rank: int, timeout_s: float) -> RankMember:
     """Return this process's ``RankMember`` for the rank, creating it on first use."""
     with _members_lock:
         member = _members.get((group.run, group_rank))
         if member is None:
-            member = _members[group.run, group_rank] = RankMember(group, group_rank, timeout_s, join)
+            member = _members[group.run, group_rank] = RankMember(group, group_rank, timeout_s)
         return member
 
 

@@ -25,6 +25,7 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from procguard.client.membership.listener_hosts import Listener
+from procguard.system.promptness import request_short_time_slice
 from procguard.system.threads import JobRunner
 from procguard.system.wakeup import Wakeup
 from procguard.wire.diagnosis_messages import Abort, Diagnose
@@ -116,7 +117,6 @@ class ListenerSupervisor:
         start_thread: starts a listener in a thread.
         start_process: starts a listener process. If None, only the thread is used.
         worker: the executor that starts and stops listeners in the background.
-        reduce_scheduling_latency: called once by the failure-handling thread when that thread starts.
     """
 
     def __init__(
@@ -126,10 +126,8 @@ class ListenerSupervisor:
         observer: FailureObserver,
         worker: JobRunner,
         clock: Callable[[], float] = time.monotonic,
-        reduce_scheduling_latency: Callable[[], object] = lambda: None,
         selector: selectors.BaseSelector | None = None,
     ) -> None:
-        self._reduce_scheduling_latency = reduce_scheduling_latency
         self._thread_slot = ListenerSlot("heartbeat thread", start_thread)
         self._process_slot = ListenerSlot("listener process", start_process) if start_process else None
         self._slots = [slot for slot in (self._thread_slot, self._process_slot) if slot]
@@ -251,7 +249,7 @@ class ListenerSupervisor:
     # --- the failure-handling thread ---
 
     def _run(self) -> None:
-        self._reduce_scheduling_latency()
+        request_short_time_slice()
         while not self._closing:
             self.run_once()
         self._finish()

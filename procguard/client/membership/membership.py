@@ -21,24 +21,29 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 from procguard.client import uncaught
 from procguard.client.departure import DepartureFile
 from procguard.client.group.client import GroupClient, VoteWait
+from procguard.client.membership import listener
 from procguard.client.membership.diagnosis import Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
-from procguard.client.membership.listener_hosts import Listener, ListenerThread, new_topic
+from procguard.client.membership.listener_hosts import Listener, ListenerProcess, ListenerThread, new_topic
 from procguard.client.membership.listener_supervisor import FailureObserver, ListenerSupervisor
 from procguard.client.membership.process_watch import WatchedProcess
+from procguard.env import Address
 from procguard.errors import ReplicaGroupLost
 from procguard.system.proc import boot_id, pid_namespace, read_stat
 from procguard.system.text import abridge
 from procguard.system.threads import JobThread
-from procguard.transport.base import MemberTransport, RankServer
+from procguard.transport.zmq.keys import MemberKeys
+from procguard.transport.zmq.member_transport import ZmqMemberTransport, answered_over_ipv6
+from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.listener_messages import InQuorum, Joined, Joining, UncaughtError
 from procguard.wire.messages import (
     Cause,
@@ -68,11 +73,28 @@ LISTENER_TIMEOUT_S = 5.0
 ERROR_CHARACTERS_MAX = 300
 
 
-class Identity(NamedTuple):
+@dataclass(frozen=True, kw_only=True)
+class MemberOptions:
+    """Where a process joins, and under which options."""
+
+    lighthouse: Address
+    lighthouse_description: str
+    """The lighthouse's address for error messages, such as ``"host:29510 (from PROCGUARD_LIGHTHOUSE)"``."""
+    keys: MemberKeys | None
+    """This replica's authentication keys, or None if authentication is off."""
+    connect_timeout_s: float
     job_id: str
     replica_id: str
-    min_replicas: int
-    progress_timeout_s: float
+    min_replica_size: int = 0
+    """With 0, only the lighthouse's ``min_replicas`` applies."""
+    proactive: bool = True
+    """Whether to spawn a listener process and be notified of peer failures. If not, a thread listens."""
+    progress_timeout_s: float = 0.0
+    """0 if there is none.
+
+    With ``has_auto_timeout``, the lighthouse derives the limit from the step time. This is then the
+    collective timeout, which it uses as an upper bound if the replica saves snapshots or checkpoints.
+    """
     group_rank: int = 0
     group_world_size: int = 1
     group_run: str = ""
@@ -84,98 +106,73 @@ class Identity(NamedTuple):
     has_auto_timeout: bool = False
     """Whether the Manager's ``progress_timeout`` is "auto"."""
 
+    def connect(self) -> ZmqMemberTransport:
+        return ZmqMemberTransport(self.lighthouse.host, self.lighthouse.port, self.keys)
+
 
 class Membership:
     """One trainer's membership in a job. The constructor joins the job.
 
     Args:
-        lighthouse_label: describes the lighthouse's address in error messages.
         host: the address at which peers reach this machine.
-        connect: opens a connection to the lighthouse.
-        open_server: starts the group server, on rank 0 only.
-        start_process: spawns the listener process. If None, proactive recovery is off: the listener runs in a
-            thread, and the trainer is not notified of peer failures.
         observer: receives failure notifications on the failure-handling thread.
-        notice_port: the notification port to use until the lighthouse reports the actual one.
-        reduce_scheduling_latency: called once on the failure-handling thread, when that thread starts.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: the attempt to join timed out or was rejected.
     """
 
-    def __init__(
-        self,
-        identity: Identity,
-        *,
-        lighthouse_label: str,
-        host: str,
-        connect: Callable[[], MemberTransport],
-        connect_group_server: Callable[[str, int], MemberTransport],
-        open_server: Callable[[str], RankServer],
-        start_process: Callable[[WatchedProcess], Listener] | None,
-        observer: FailureObserver,
-        connect_timeout_s: float,
-        notice_port: int,
-        reduce_scheduling_latency: Callable[[], object] = lambda: None,
-    ) -> None:
-        self.replica_id = identity.replica_id
-        self.group_rank = identity.group_rank
-        self.group_world_size = identity.group_world_size
+    def __init__(self, options: MemberOptions, host: str, observer: FailureObserver) -> None:
+        self._options = options
+        self.replica_id = options.replica_id
+        self.group_rank = options.group_rank
+        self.group_world_size = options.group_world_size
         self._host = host
-        self._open_server = open_server
         self._watched = WatchedProcess()
         self.status = self._watched.status
-        self._connect = connect
-        self._proactive = start_process is not None
-        self._departure = DepartureFile(identity.departure_file, identity.provenance)
+        self._departure = DepartureFile(options.departure_file, options.provenance)
         self._hello = Hello(
-            job_id=identity.job_id,
-            replica_id=identity.replica_id,
+            job_id=options.job_id,
+            replica_id=options.replica_id,
             token=secrets.token_bytes(TOKEN_BYTES),
             process=this_process(),
-            group_rank=identity.group_rank,
-            group_world_size=identity.group_world_size,
-            group_run=identity.group_run,
-            min_replicas=identity.min_replicas,
-            progress_timeout_s=identity.progress_timeout_s,
+            group_rank=options.group_rank,
+            group_world_size=options.group_world_size,
+            group_run=options.group_run,
+            min_replicas=options.min_replica_size,
+            progress_timeout_s=options.progress_timeout_s,
             provenance=self._departure.provenance,
-            has_auto_timeout=identity.has_auto_timeout,
+            has_auto_timeout=options.has_auto_timeout,
         )
         self._detached = False
-        self._notice_port = notice_port
         self._topic = b""
         self._observer = observer
         self._group: GroupClient | None = None
         self._group_loss: ReplicaGroupLost | None = None
-        start = partial(start_process, self._watched) if start_process else None
+        start_process = self._start_process if options.proactive else None
         with ExitStack() as on_failure:
             on_failure.callback(self._watched.close)
             self._supervisor = ListenerSupervisor(
-                self._start_thread,
-                start,
-                self,
-                JobThread("procguard-listeners"),
-                reduce_scheduling_latency=reduce_scheduling_latency,
+                self._start_thread, start_process, self, JobThread("procguard-listeners")
             )
             on_failure.callback(self._supervisor.close)
             self._client = LighthouseClient(
-                connect(),
+                options.connect(),
                 self._hello,
-                lighthouse_label,
+                options.lighthouse_description,
                 self._new_incarnation,
                 on_heartbeats_lost=self._supervisor.replace_listener,
             )
             on_failure.callback(self._client.close)
             self._supervisor.start_listeners(Joining(self._hello))
-            self._client.join(connect_timeout_s, self._topic)
+            self._client.join(options.connect_timeout_s, self._topic)
             on_failure.pop_all()
         if self.group_world_size > 1:
+            keys = options.keys.within_group() if options.keys else None
+            connect = partial(ZmqMemberTransport, keys=keys, is_lighthouse=False)
             self._group = GroupClient(
-                self.replica_id, self.group_rank, self._find_group, connect_group_server, member=self._client
+                self.replica_id, self.group_rank, self._find_group, connect, member=self._client
             )
-            self._group.slow_rank_timeout_s = (
-                identity.progress_timeout_s if identity.has_auto_timeout else 0.0
-            )
+            self._group.slow_rank_timeout_s = options.progress_timeout_s if options.has_auto_timeout else 0.0
         self.training_thread: int | None = None
         """The thread whose stack is reported during a stall."""
         diagnostics = Diagnostics(self._hello.token, self._supervisor.send)
@@ -242,7 +239,7 @@ class Membership:
 
         This requires proactive recovery, because only a notification can invalidate a cached quorum.
         """
-        return self._proactive
+        return self._options.proactive
 
     @property
     def can_prefetch_state(self) -> bool:
@@ -378,14 +375,22 @@ class Membership:
         return (host.strip("[]"), int(port)) if host and port.isdecimal() else None
 
     def _start_thread(self) -> Listener:
-        transport, topic = self._connect(), new_topic()
+        options = self._options
+        transport, topic = options.connect(), new_topic()
         # The first listener subscribes before the trainer joins, because the join request names the
-        # listener's pub/sub topic.
+        # listener's pub/sub topic. The lighthouse reports its actual notification port only in the reply.
         if not self._topic:
-            transport.listen(self._notice_port, (topic,))
+            transport.listen(options.lighthouse.port + 1, (topic,))
             self._topic = topic
-        return ListenerThread(
-            transport, self.status, self._open_server, topic, forward_notices=self._proactive
+        open_server = partial(ZmqRankServer, keys=options.keys)
+        return ListenerThread(transport, self.status, open_server, topic, forward_notices=options.proactive)
+
+    def _start_process(self) -> Listener:
+        address, keys = self._options.lighthouse, self._options.keys
+        family = {None: "", False: "4", True: "6"}[answered_over_ipv6.get((address.host, address.port))]
+        secret = keys.to_text().encode() if keys else b""
+        return ListenerProcess(
+            listener.PROGRAM, [address.host, str(address.port), family], self._watched, secret
         )
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from functools import partial
 
-from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
-from procguard.client.membership.listener_supervisor import FailureObserver
-from procguard.client.membership.membership import Identity, Membership
+from procguard.client.membership.membership import MemberOptions, Membership
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT, RUN_JOB_ID
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
 from procguard.env import Address, TrainerSettings, parse_address, parse_name
@@ -72,13 +71,16 @@ def connect(
         raise UsageError(f"{lighthouse_source}: {error}") from None
     name = process_name(os.getpid())
     settings = TrainerSettings.read(environ)
-    endpoint = Endpoint(at, f"{at} (from {lighthouse_source})", member_keys(settings.keys, name))
+    member = MemberOptions(
+        lighthouse=at,
+        lighthouse_description=f"{at} (from {lighthouse_source})",
+        keys=member_keys(settings.keys, name),
+        connect_timeout_s=connect_timeout_s,
+        job_id=job_id,
+        replica_id=name,
+    )
     address = address or local_address_toward(at.host, at.port, connect_timeout_s)
-    identity = Identity(job_id, name, min_replicas=0, progress_timeout_s=0.0)
-
-    def join(observer: FailureObserver) -> Membership:
-        return become_member(endpoint, identity, address, observer, connect_timeout_s=connect_timeout_s)
-
+    join = partial(Membership, member, address)
     options = NodeOptions(
         run_id,
         name,
@@ -99,7 +101,9 @@ def connect(
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     if settings.keys and not is_shared:
         worker_environment["PROCGUARD_KEYS"] = str(settings.keys)
-    return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
+    return LighthouseRendezvous(
+        options, member.lighthouse_description, join, member.connect, worker_environment
+    )
 
 
 def _replica_group_of_run(settings: TrainerSettings, run_id: str) -> HostedReplica | None:

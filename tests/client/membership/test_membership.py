@@ -9,13 +9,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from procguard.client.membership import membership as module
 from procguard.client.membership.link import Link, link_pair
-from procguard.client.membership.membership import ERROR_CHARACTERS_MAX, Identity, Membership, this_process
+from procguard.client.membership.membership import (
+    ERROR_CHARACTERS_MAX,
+    MemberOptions,
+    Membership,
+    this_process,
+)
 from procguard.client.membership.process_watch import Status, WatchedProcess
+from procguard.env import Address
 from procguard.errors import LighthouseRejected, ReplicaGroupLost
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire import codec
@@ -56,7 +65,22 @@ from tests.client.fakes import (
 )
 from tests.harness.waiting import DEADLINE_S
 
-IDENTITY = Identity("train", "a", 1, 0.0)
+OPTIONS = MemberOptions(
+    lighthouse=Address("127.0.0.1", 1),
+    lighthouse_description="127.0.0.1:1 (given as lighthouse_addr)",
+    keys=None,
+    connect_timeout_s=5.0,
+    job_id="train",
+    replica_id="a",
+    min_replica_size=1,
+)
+
+
+@pytest.fixture(autouse=True)
+def remove_fakes() -> Iterator[None]:
+    """A ``Harness`` keeps its fakes in place for the whole test, because a listener may restart."""
+    yield
+    patch.stopall()
 
 
 class NullObserver:
@@ -105,33 +129,33 @@ class FakeListener:
 
 
 class Harness:
-    def __init__(self, answer: Callable[[Any], Any] | None = None, identity: Identity = IDENTITY) -> None:
+    def __init__(self, answer: Callable[[Any], Any] | None = None, options: MemberOptions = OPTIONS) -> None:
         self.answer = answer or self._default_answer
         self.wires: list[FakeTransport] = []
         self.listeners: list[FakeListener] = []
         self._started = threading.Event()
-        self.membership = Membership(
-            identity,
-            lighthouse_label="127.0.0.1:1 (given as lighthouse_addr)",
-            host="127.0.0.1",
-            connect=self._connect,
-            connect_group_server=no_rank,
-            open_server=no_server if identity.group_world_size == 1 else ZmqRankServer,
-            start_process=self._start_process,
-            observer=NullObserver(),
-            connect_timeout_s=5.0,
-            notice_port=2,
-        )
+        open_server = no_server if options.group_world_size == 1 else ZmqRankServer
+        patch.multiple(
+            module,
+            ZmqMemberTransport=self._connect,
+            ListenerProcess=self._start_process,
+            ZmqRankServer=open_server,
+        ).start()
+        self.membership = Membership(options, "127.0.0.1", NullObserver())
 
-    def _connect(self) -> FakeTransport:
+    def _connect(self, host: str, port: int, keys: None, is_lighthouse: bool = True) -> FakeTransport:
         """Return a fake transport. Only the first, which is the trainer's own, gets responses."""
+        if not is_lighthouse:
+            no_rank(host, port)
         wire = FakeTransport(Clock(), codec.decode, codec.encode)
         wire.waits_in_real_time = bool(self.wires)
         wire.answers = lambda message: [self.answer(message)] if wire is self.wires[0] else []
         self.wires.append(wire)
         return wire
 
-    def _start_process(self, watched_process: WatchedProcess) -> FakeListener:
+    def _start_process(
+        self, program: str, arguments: Any, watched_process: WatchedProcess, secret: bytes
+    ) -> FakeListener:
         self.listeners.append(FakeListener(watched_process))
         self.listeners[-1].session.send(Ready())
         self._started.set()
@@ -238,7 +262,7 @@ def test_only_rank_0_hosts_the_group_server_and_a_rank_exit_raises_replica_group
 
     After a rank of the group has exited, ``check_group()``, ``vote()`` and ``quorum()`` all raise.
     """
-    harness = Harness(identity=IDENTITY._replace(group_rank=rank, group_world_size=2, group_run="run"))
+    harness = Harness(options=replace(OPTIONS, group_rank=rank, group_world_size=2, group_run="run"))
     joined_message: Joined = harness.listener.receive(Joined)
     assert joined_message.serve_at == group_server_host
     assert joined_message.hello[4:7] == (rank, 2, "run")
@@ -259,7 +283,7 @@ def test_only_rank_0_hosts_the_group_server_and_a_rank_exit_raises_replica_group
 
 def test_after_another_rank_leaves_gracefully_only_the_next_quorum_request_raises() -> None:
     """The replica group's health check, ``check_group()``, still passes."""
-    harness = Harness(identity=IDENTITY._replace(group_rank=1, group_world_size=2, group_run="run"))
+    harness = Harness(options=replace(OPTIONS, group_rank=1, group_world_size=2, group_run="run"))
     harness.membership.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.membership.check_group()
     with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(left\)"):
@@ -279,25 +303,14 @@ def test_a_single_rank_replica_can_still_vote_to_commit_after_the_lighthouse_evi
 def test_a_rejected_join_closes_all_connections() -> None:
     wires: list[FakeTransport] = []
 
-    def connect() -> FakeTransport:
+    def connect(*address: Any) -> FakeTransport:
         wire = FakeTransport(Clock(), codec.decode, codec.encode)
         wire.waits_in_real_time = bool(wires)
         wire.answers = lambda message: [Rejected(Rejection.FULL, "full", "", 0)]
         wires.append(wire)
         return wire
 
-    with pytest.raises(LighthouseRejected):
-        Membership(
-            IDENTITY,
-            lighthouse_label="127.0.0.1:1 (x)",
-            host="127.0.0.1",
-            connect=connect,
-            connect_group_server=no_rank,
-            open_server=no_server,
-            start_process=None,
-            observer=NullObserver(),
-            connect_timeout_s=5.0,
-            notice_port=2,
-        )
+    with patch.object(module, "ZmqMemberTransport", connect), pytest.raises(LighthouseRejected):
+        Membership(replace(OPTIONS, proactive=False), "127.0.0.1", NullObserver())
     assert wires[0].is_closed
     assert wires[1].closed.wait(DEADLINE_S), "the listener thread's connection is closed too"
