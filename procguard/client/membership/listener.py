@@ -19,14 +19,13 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Sequence
 from functools import partial
 
 from procguard.client.group.service import GroupService
 from procguard.client.membership.link import Link, ListenerLink
 from procguard.client.membership.listener_loop import ListenerLoop
-from procguard.client.membership.process_watch import Death, ProcessWatcher
-from procguard.client.membership.session import Session, TrainerStatus
+from procguard.client.membership.process_watch import ProcessWatcher
+from procguard.client.membership.session import Session
 from procguard.client.membership.spawn import NO_FD, inherited_fds
 from procguard.system.kernel_calls import pidfd_from_parent
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
@@ -36,14 +35,13 @@ from procguard.transport.zmq.member_transport import ZmqMemberTransport, answere
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.codec import WIRE
 from procguard.wire.listener_messages import LogLine
-from procguard.wire.messages import Cause, CauseKind, NoticeBatch, Phase, StopScope
+from procguard.wire.messages import NoticeBatch
 
 EXIT_DELAY_S = 0.05
 """How long the listener sleeps before it exits.
 
 Process teardown takes 2 ms of CPU time, which would compete with other trainers as they react to a failure.
 """
-_PHASES = {int(phase): phase for phase in Phase}
 
 
 PROGRAM = "from procguard.client.membership.listener import run; run()"
@@ -52,38 +50,6 @@ PROGRAM = "from procguard.client.membership.listener import run; run()"
 The caller supplies three arguments: the lighthouse's host, its port, and the IP version ("4", "6", or empty
 if unknown).
 """
-
-
-class ProcessWatch:
-    """Adapts a ``ProcessWatcher`` to the ``TrainerWatch`` interface."""
-
-    def __init__(self, watcher: ProcessWatcher) -> None:
-        self._watcher = watcher
-
-    def fds(self) -> Sequence[int]:
-        return self._watcher.fds()
-
-    def poll(self) -> tuple[TrainerStatus, Cause | None]:
-        seen = self._watcher.poll()
-        trainer = TrainerStatus(is_suspended=seen.death is None and seen.state_code == "T")
-        if self._watcher.status is not None:
-            phase, progress, step, stops = self._watcher.status.read()
-            trainer = TrainerStatus(
-                _PHASES.get(phase, Phase.STARTING),
-                progress,
-                step,
-                trainer.is_suspended,
-                StopScope(stops),
-                *self._watcher.status.read_vitals(),
-            )
-        return trainer, cause_of(seen.death) if seen.death else None
-
-
-def cause_of(death: Death) -> Cause:
-    """Convert the details of a process exit to the ``Cause`` that is sent to the lighthouse."""
-    if death.exec:
-        return Cause(CauseKind.PROCESS_REPLACED)
-    return Cause(CauseKind.PROCESS_EXIT, death.exit_code, death.signal, death.core)
 
 
 class LinkLog(logging.Handler):
@@ -116,8 +82,8 @@ def main(host: str, port: int, topic: bytes) -> None:
     logging.getLogger("procguard").addHandler(LinkLog(link))
     watch = status = None
     if pidfd != NO_FD:
-        watcher = ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd))
-        watch, status = ProcessWatch(watcher), watcher.status
+        watch = ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd))
+        status = watch.status
     keys = None if keys_fd == NO_FD else inherited_keys(keys_fd)
     transport = ZmqMemberTransport(host, port, keys)
     group_service = GroupService(

@@ -28,7 +28,7 @@ from procguard.env import Variable
 from procguard.transport.base import MemberTransport, RankServer
 from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from procguard.wire.listener_messages import LINK, PeerNotices, StopListener
-from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
+from procguard.wire.messages import Cause, listener_topic
 
 NONCE_BYTES = 16
 EXIT_TIMEOUT_S = 2.0
@@ -183,9 +183,7 @@ class ThreadWatch:
         return ()
 
     def poll(self) -> tuple[TrainerStatus, Cause | None]:
-        phase, progress, step, stops = self._status.read()
-        vitals = self._status.read_vitals()
-        return TrainerStatus(Phase(phase), progress, step, False, StopScope(stops), *vitals), None
+        return self._status.read(), None
 
 
 def new_topic() -> bytes:

@@ -356,7 +356,7 @@ class Membership:
         self._observer.on_quorum_invalidated(regroup)
 
     def _get_stop_scope(self) -> StopScope:
-        return StopScope(self.status.read().stop_scope)
+        return self.status.read().stop_scope
 
     def _new_incarnation(self, welcome: Welcome) -> None:
         _log.info("Replica %s joined as incarnation %s", self.replica_id, welcome.incarnation)

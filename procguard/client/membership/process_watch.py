@@ -14,10 +14,10 @@ start of the exit, and the listener confirms the exit in /proc. Special cases:
   has called ``exec``. If a background thread held the mutex, that thread has exited, and the listener falls
   back to the pidfd and polling.
 
-The shared page also holds the trainer's ``Status``, so the listener can read the trainer's progress even
+The shared page also holds the trainer's status, so the listener can read the trainer's progress even
 while the trainer holds the GIL.
 
-This module runs in both processes and uses no third-party packages.
+This module runs in both processes.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ import os
 import select
 import threading
 import time
-from dataclasses import dataclass
-from typing import NamedTuple
 
 from procguard.client.membership.robust_mutex import MUTEX_BYTES, RobustMutex, map_shared
+from procguard.client.membership.session import TrainerStatus
 from procguard.system.after_fork import close_in_children
 from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write, memfd_create, pidfd_open
 from procguard.system.proc import ProcEntry, ProcStat, reaped_exit_status
+from procguard.wire.messages import Cause, CauseKind, Phase, StopScope
 
 _log = logging.getLogger(__name__)
 
@@ -55,59 +55,7 @@ _SAVE_UNKNOWN, _SAVE_OK, _SAVE_FAILING = range(3)
 
 _NO_OWNER, _OWNED_BY_MAIN_THREAD, _OWNED_BY_OTHER_THREAD = range(3)
 
-CheckpointInfo = tuple[float | None, float | None, int | None, bool, float | None]
-"""``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing, mirror_age_s)``"""
-
-_STATE_DEAD = "X"
-_STATE_UNKNOWN = "?"
-
-
-@dataclass(frozen=True, slots=True)
-class Death:
-    """How the trainer exited. ``exit_code`` and ``signal`` are both None if the exit status is unavailable.
-
-    ``core`` means that a core dump was or is being written. ``exec`` means that the process is alive, but has
-    replaced its program.
-    """
-
-    exit_code: int | None = None
-    signal: int | None = None
-    core: bool = False
-    exec: bool = False
-
-    @classmethod
-    def from_wait_status(cls, status: int | None) -> Death:
-        if status is None:
-            return cls()
-        if status & 0x7F:
-            return cls(signal=status & 0x7F, core=bool(status & 0x80))
-        return cls(exit_code=status >> 8 & 0xFF)
-
-
-@dataclass(frozen=True, slots=True)
-class ProcessState:
-    """The trainer's state at the time of a poll.
-
-    ``state_code`` is the state in /proc/PID/stat, such as R, S or Z, or ``?`` if /proc is unavailable.
-    ``death`` is None while the trainer is alive.
-    """
-
-    state_code: str
-    core_dumping: bool = False
-    death: Death | None = None
-
-
-class Status(NamedTuple):
-    """The values that the trainer last wrote to the shared page.
-
-    ``progress`` is a monotonic counter. ``stop_scope`` is a ``StopScope`` value: whether the trainer has
-    requested a graceful stop of its replica or of the whole job.
-    """
-
-    phase: int
-    progress: int
-    step: int
-    stop_scope: int
+_PHASES = {int(phase): phase for phase in Phase}
 
 
 class SharedStatus:
@@ -147,10 +95,6 @@ class SharedStatus:
         if phase is not None:
             self._words[_PHASE] = phase
 
-    def read(self) -> Status:
-        words = self._words
-        return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOP_SCOPE])
-
     def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         """Store the median compute time and the count of steps with non-finite gradients."""
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
@@ -173,8 +117,9 @@ class SharedStatus:
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
         words[_CHECKPOINT_STEP], words[_SAVE_STATUS] = step or 0, _SAVE_FAILING if is_failing else _SAVE_OK
 
-    def read_vitals(self) -> tuple[int, int, CheckpointInfo | None]:
+    def read(self) -> TrainerStatus:
         words, saved = self._words, None
+        phase = _PHASES.get(words[_PHASE], Phase.STARTING)
         if words[_SAVE_STATUS] != _SAVE_UNKNOWN:
             times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS], words[_MIRROR_MS]), time.time()
             snapshot_s, checkpoint_s, mirror_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
@@ -185,7 +130,10 @@ class SharedStatus:
                 words[_SAVE_STATUS] == _SAVE_FAILING,
                 mirror_s,
             )
-        return words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
+        vitals = words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
+        return TrainerStatus(
+            phase, words[_PROGRESS], words[_STEP], False, StopScope(words[_STOP_SCOPE]), *vitals
+        )
 
 
 class WatchedProcess:
@@ -261,7 +209,7 @@ class ProcessWatcher:
 
     def __init__(self, memfd: int | None, pidfd: int) -> None:
         self._pidfd = pidfd
-        self._death: Death | None = None
+        self._cause: Cause | None = None
         self._exit_status_hidden = False
         self._entry = _open_entry(pidfd)
         self._owner = _NO_OWNER
@@ -275,51 +223,47 @@ class ProcessWatcher:
         """Return the descriptors to wait on: an eventfd that signals the mutex's release, and the pidfd."""
         return (self._pidfd,) if self._wake_fd is None else (self._wake_fd, self._pidfd)
 
-    def poll(self) -> ProcessState:
-        """Return the trainer's current state (about 16 us). Once set, ``death`` never changes."""
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
+        """Return the trainer's status and, if it has exited, the cause, which then never changes."""
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 eventfd_read(self._wake_fd)
         # Check for the mutex's release before reading /proc. In the reverse order, a trainer that exits
         # between the two reads would appear to be alive with a released mutex, as if it had called ``exec``.
-        released = self._released
-        state = self._examine(released)
-        if self._death is None:
-            self._death = state.death
-        return ProcessState(state.state_code, state.core_dumping, self._death)
+        is_suspended, cause = self._examine(self._released)
+        self._cause = self._cause or cause
+        trainer = TrainerStatus() if self.status is None else self.status.read()
+        return trainer._replace(is_suspended=is_suspended and self._cause is None), self._cause
 
-    def _examine(self, released: bool) -> ProcessState:
+    def _examine(self, released: bool) -> tuple[bool, Cause | None]:
+        """Return whether the trainer is suspended, and the cause of its exit, if any."""
         if self._entry is None:
-            return self._poll_pidfd()
+            return False, self._poll_pidfd()
         try:
             stat = self._entry.stat()
             self._exit_status_hidden |= stat.exit_status is None
             if stat.exiting:
-                return ProcessState(stat.state_code, death=Death.from_wait_status(self._exit_status_of(stat)))
+                return False, exit_cause(self._exit_status_of(stat))
             if self._entry.core_dumping():
-                # Read the exit status again, because the first read may have preceded the fatal signal.
-                status = self._exit_status_of(self._entry.stat())
-                return ProcessState(
-                    stat.state_code, True, _death_from_core_dump(status, self._entry.core_dumps_enabled())
-                )
+                # Read the exit status again, because the first read may have preceded the fatal signal. It
+                # does not have the core dump flag yet. On old kernels, the signal number is missing too.
+                signal = exit_cause(self._exit_status_of(self._entry.stat())).signal
+                return False, Cause(CauseKind.PROCESS_EXIT, None, signal, self._entry.core_dumps_enabled())
         except ProcessLookupError:
-            return self._reaped_state()
+            return False, exit_cause(reaped_exit_status(self._pidfd))
         if released and self._owner == _OWNED_BY_MAIN_THREAD:
-            return ProcessState(stat.state_code, death=Death(exec=True))
+            return False, Cause(CauseKind.PROCESS_REPLACED)
         if released:
             self._forget_mutex()
-        return ProcessState(stat.state_code)
+        return stat.state_code == "T", None
 
     def _exit_status_of(self, stat: ProcStat) -> int | None:
         return None if self._exit_status_hidden else stat.exit_status
 
-    def _poll_pidfd(self) -> ProcessState:
+    def _poll_pidfd(self) -> Cause | None:
         poller = select.poll()
         poller.register(self._pidfd, select.POLLIN)
-        return self._reaped_state() if poller.poll(0) else ProcessState(_STATE_UNKNOWN)
-
-    def _reaped_state(self) -> ProcessState:
-        return ProcessState(_STATE_DEAD, death=Death.from_wait_status(reaped_exit_status(self._pidfd)))
+        return exit_cause(reaped_exit_status(self._pidfd)) if poller.poll(0) else None
 
     def _forget_mutex(self) -> None:
         self._released = False
@@ -388,9 +332,10 @@ def _await_main_thread_exit(entry: ProcEntry) -> None:
         return
 
 
-def _death_from_core_dump(status: int | None, core: bool) -> Death:
-    """Build the ``Death`` of a process that is still dumping core.
-
-    Its wait status does not have the core dump flag yet. On old kernels, the signal number is missing too.
-    """
-    return Death(signal=(status or 0) & 0x7F or None, core=core)
+def exit_cause(status: int | None) -> Cause:
+    """Decode a wait status. If it is unavailable, the cause has neither an exit code nor a signal."""
+    if status is None:
+        return Cause(CauseKind.PROCESS_EXIT)
+    if status & 0x7F:
+        return Cause(CauseKind.PROCESS_EXIT, signal=status & 0x7F, core_dumped=bool(status & 0x80))
+    return Cause(CauseKind.PROCESS_EXIT, exit_code=status >> 8 & 0xFF)

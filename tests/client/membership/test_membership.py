@@ -23,7 +23,8 @@ from procguard.client.membership.membership import (
     Membership,
     this_process,
 )
-from procguard.client.membership.process_watch import Status, WatchedProcess
+from procguard.client.membership.process_watch import WatchedProcess
+from procguard.client.membership.session import TrainerStatus
 from procguard.env import Address
 from procguard.errors import LighthouseRejected, ReplicaGroupLost
 from procguard.transport.zmq.rank_server import ZmqRankServer
@@ -251,7 +252,7 @@ def test_status_updates_from_a_forked_child_do_not_overwrite_the_parents_trainin
     harness.membership.update_status(phase=Phase.COMPUTE, progress=1, step=2)
     harness.membership._detached = True
     harness.membership.update_status(phase=Phase.PAUSED, progress=9, step=9, stop_scope=StopScope.JOB)
-    assert harness.membership.status.read() == Status(Phase.COMPUTE, 1, 2, 0)
+    assert harness.membership.status.read() == TrainerStatus(Phase.COMPUTE, 1, 2)
 
 
 @pytest.mark.parametrize(("rank", "group_server_host"), [(0, "127.0.0.1"), (1, "")])

@@ -3,7 +3,7 @@
 The watcher runs in a listener, the process that monitors a trainer. It detects an exit through a pidfd or
 through a robust mutex, which the kernel releases when the mutex's holder exits. The trainer's
 ``WatchedProcess`` holds that mutex in a shared memory page, which also contains the training status (such as
-the step). A ``Death`` records the exit code, signal, or ``exec`` that ended the trainer.
+the step). A ``Cause`` records the exit code, signal, or ``exec`` that ended the trainer.
 """
 
 from __future__ import annotations
@@ -19,25 +19,28 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from procguard.client.membership import process_watch as watch_module
 from procguard.client.membership.process_watch import (
-    Death,
-    ProcessState,
     ProcessWatcher,
-    Status,
     WatchedProcess,
+    exit_cause,
 )
 from procguard.client.membership.robust_mutex import RobustMutex
+from procguard.client.membership.session import TrainerStatus
 from procguard.system.kernel_calls import P_PIDFD, pidfd_open, pidfd_send_signal
 from procguard.system.proc import PF_EXITING, ProcEntry, ProcStat
+from procguard.wire.messages import Cause, CauseKind, Phase
 
 pytestmark = pytest.mark.slow
 
 DEADLINE_MS = 30_000
+
+exited = partial(Cause, CauseKind.PROCESS_EXIT)
 
 # A trainer that sends its shared page to the test, then runs the given code. go() waits for the test.
 TRAINER = """
@@ -64,7 +67,7 @@ poller = select.poll()
 poller.register(watcher.fds()[0], select.POLLIN)
 print("ready", flush=True)
 poller.poll()
-print(watcher.poll().death, flush=True)
+print(repr(watcher.poll()[1]), flush=True)
 """
 
 
@@ -140,47 +143,47 @@ def await_readable(fd: int) -> None:
     assert poller.poll(DEADLINE_MS), "the descriptor did not become readable"
 
 
-def await_mutex(watcher: ProcessWatcher) -> Death | None:
+def await_mutex(watcher: ProcessWatcher) -> Cause | None:
     """Wait until the mutex is released and return how the trainer exited.
 
     The pidfd is not awaited, so it cannot mask a failure of the mutex.
     """
     wake_fd, _ = watcher.fds()
     await_readable(wake_fd)
-    return watcher.poll().death
+    return watcher.poll()[1]
 
 
-def await_pidfd(watcher: ProcessWatcher) -> Death | None:
+def await_pidfd(watcher: ProcessWatcher) -> Cause | None:
     await_readable(watcher.fds()[-1])
-    return watcher.poll().death
+    return watcher.poll()[1]
 
 
 # --- kinds of exit ------------------------------------------------------------------------------
 
 EXIT_KINDS = {
-    "end of the program": ("go()", Death(exit_code=0)),
-    "sys.exit": ("go(); sys.exit(3)", Death(exit_code=3)),
-    "os._exit": ("go(); os._exit(7)", Death(exit_code=7)),
-    "uncaught exception": ("sys.stderr = None; go(); 1 / 0", Death(exit_code=1)),
-    "SIGKILL": ("go(); os.kill(os.getpid(), signal.SIGKILL)", Death(signal=signal.SIGKILL)),
-    "SIGTERM": ("go(); os.kill(os.getpid(), signal.SIGTERM)", Death(signal=signal.SIGTERM)),
-    "a real SIGSEGV": ("go(); ctypes.string_at(0)", Death(signal=signal.SIGSEGV)),
-    "os.abort": ("go(); os.abort()", Death(signal=signal.SIGABRT)),
+    "end of the program": ("go()", exited(exit_code=0)),
+    "sys.exit": ("go(); sys.exit(3)", exited(exit_code=3)),
+    "os._exit": ("go(); os._exit(7)", exited(exit_code=7)),
+    "uncaught exception": ("sys.stderr = None; go(); 1 / 0", exited(exit_code=1)),
+    "SIGKILL": ("go(); os.kill(os.getpid(), signal.SIGKILL)", exited(signal=signal.SIGKILL)),
+    "SIGTERM": ("go(); os.kill(os.getpid(), signal.SIGTERM)", exited(signal=signal.SIGTERM)),
+    "a real SIGSEGV": ("go(); ctypes.string_at(0)", exited(signal=signal.SIGSEGV)),
+    "os.abort": ("go(); os.abort()", exited(signal=signal.SIGABRT)),
     "os._exit by a thread": (
         "threading.Thread(target=lambda: (go(), os._exit(9))).start(); signal.pause()",
-        Death(exit_code=9),
+        exited(exit_code=9),
     ),
     "SIGSEGV in a thread": (
         "threading.Thread(target=lambda: (go(), ctypes.string_at(0))).start(); signal.pause()",
-        Death(signal=signal.SIGSEGV),
+        exited(signal=signal.SIGSEGV),
     ),
     "SIGSEGV while threads run": (
         "[threading.Thread(target=threading.Event().wait).start() for _ in range(8)]\n"
         "go(); ctypes.string_at(0)",
-        Death(signal=signal.SIGSEGV),
+        exited(signal=signal.SIGSEGV),
     ),
-    "os._exit in a session leader": ("os.setsid(); go(); os._exit(7)", Death(exit_code=7)),
-    "exec": ("go(); os.execlp('sleep', 'sleep', '1000')", Death(exec=True)),
+    "os._exit in a session leader": ("os.setsid(); go(); os._exit(7)", exited(exit_code=7)),
+    "exec": ("go(); os.execlp('sleep', 'sleep', '1000')", Cause(CauseKind.PROCESS_REPLACED)),
 }
 NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))\n"
 
@@ -189,27 +192,27 @@ NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resou
 @pytest.mark.core
 @pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_wakes_through_the_mutex_and_reports_the_exit_code_signal_or_exec(
-    start_trainer: StartTrainer, trainer_code: str, expected_exit: Death
+    start_trainer: StartTrainer, trainer_code: str, expected_exit: Cause
 ) -> None:
     trainer = start_trainer(NO_CORE + MAIN_THREAD + trainer_code)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.poll().death is None
+    assert watcher.poll()[1] is None
     trainer.go()
     assert await_mutex(watcher) == expected_exit
-    assert watcher.poll().death == expected_exit
+    assert watcher.poll()[1] == expected_exit
 
 
 @pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_reports_the_exit_code_or_signal_with_only_a_pidfd(
-    start_trainer: StartTrainer, trainer_code: str, expected_exit: Death
+    start_trainer: StartTrainer, trainer_code: str, expected_exit: Cause
 ) -> None:
-    if expected_exit.exec:
+    if expected_exit.kind is CauseKind.PROCESS_REPLACED:
         pytest.skip("a pidfd does not signal exec")
     trainer = start_trainer(NO_CORE + MAIN_THREAD + trainer_code)
     watcher = ProcessWatcher(None, trainer.pidfd)
     assert watcher.status is None
     assert watcher.fds() == (trainer.pidfd,)
-    assert watcher.poll().death is None
+    assert watcher.poll()[1] is None
     trainer.go()
     assert await_pidfd(watcher) == expected_exit
 
@@ -226,7 +229,7 @@ def test_a_trainer_that_aborts_and_dumps_core_is_reported_with_its_signal_and_a_
     trainer = start_trainer(trainer_code, cwd=tmp_path)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.go()
-    assert await_mutex(watcher) == Death(signal=signal.SIGABRT, core=True)
+    assert await_mutex(watcher) == exited(signal=signal.SIGABRT, core_dumped=True)
     assert list(tmp_path.iterdir())
 
 
@@ -237,7 +240,7 @@ def test_a_surviving_forked_child_does_not_delay_exit_detection(start_trainer: S
     try:
         watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
         trainer.kill()
-        assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+        assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
         os.kill(child, 0)
     finally:
         os.kill(child, signal.SIGKILL)
@@ -247,9 +250,9 @@ def test_the_exit_of_a_forked_child_is_not_a_trainer_exit(start_trainer: StartTr
     trainer = start_trainer(MAIN_THREAD + "if os.fork() == 0: os._exit(1)\nos.wait(); link.send(b'w'); go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert trainer.link.recv(1) == b"w"
-    assert watcher.poll().death is None
+    assert watcher.poll()[1] is None
     trainer.kill()
-    assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+    assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
 
 
 def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTrainer) -> None:
@@ -257,9 +260,9 @@ def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTraine
     trainer = start_trainer("if os.fork(): os._exit(0)\nos.setsid()\n" + MAIN_THREAD + "go(); os._exit(7)")
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.poll().death is None
+    assert watcher.poll()[1] is None
     trainer.go()
-    assert await_mutex(watcher) in (Death(exit_code=7), Death())
+    assert await_mutex(watcher) in (exited(exit_code=7), exited())
 
 
 # --- exits before the watcher starts -------------------------------------------------------------
@@ -272,8 +275,8 @@ def test_a_watcher_started_on_a_zombie_trainer_reports_the_signal_that_killed_it
     trainer.kill()
     os.waitid(P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert await_mutex(watcher) == await_pidfd(watcher) == Death(signal=signal.SIGKILL)
-    assert watcher.poll() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
+    assert await_mutex(watcher) == await_pidfd(watcher) == exited(signal=signal.SIGKILL)
+    assert watcher.poll() == (TrainerStatus(), exited(signal=signal.SIGKILL))
 
 
 def test_a_watcher_started_after_the_trainer_was_reaped_reports_it_as_exited(
@@ -283,18 +286,18 @@ def test_a_watcher_started_after_the_trainer_was_reaped_reports_it_as_exited(
     trainer.kill()
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.poll().state_code == "X"
+    assert watcher.poll()[1] is not None
     # The signal of a reaped process is unavailable before Linux 6.15
-    assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())
+    assert await_pidfd(watcher) in (exited(signal=signal.SIGKILL), exited())
 
 
 def test_the_exit_status_is_kept_after_the_trainer_is_reaped(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
-    assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+    assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
     trainer.process.wait()
-    assert watcher.poll() == ProcessState("X", death=Death(signal=signal.SIGKILL))
+    assert watcher.poll() == (TrainerStatus(), exited(signal=signal.SIGKILL))
 
 
 # --- several listeners ---------------------------------------------------------------------------
@@ -310,7 +313,7 @@ def test_a_listener_detects_the_exit_after_two_earlier_listeners_were_killed(
         killed.wait()
     third = start_listener(trainer)
     trainer.kill()
-    assert third.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
+    assert third.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{exited(signal=9)!r}\n"
 
 
 def test_two_concurrent_listeners_both_detect_the_trainers_exit(
@@ -320,7 +323,7 @@ def test_two_concurrent_listeners_both_detect_the_trainers_exit(
     listeners = [start_listener(trainer), start_listener(trainer)]
     trainer.kill()
     for listener in listeners:
-        assert listener.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
+        assert listener.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{exited(signal=9)!r}\n"
 
 
 def test_watchers_of_two_shared_pages_in_one_trainer_both_detect_its_exit(
@@ -331,7 +334,7 @@ def test_watchers_of_two_shared_pages_in_one_trainer_both_detect_its_exit(
     watchers = [ProcessWatcher(trainer.memfd, trainer.pidfd), ProcessWatcher(*fds)]
     trainer.kill()
     for watcher in watchers:
-        assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+        assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
     for fd in fds:
         os.close(fd)
 
@@ -351,11 +354,11 @@ def test_the_exit_of_a_non_main_thread_that_holds_the_mutex_logs_a_warning_and_i
     trainer.go()
     with caplog.at_level(logging.WARNING):
         assert await_mutex(watcher) is None
-        assert watcher.poll().death is None
+        assert watcher.poll()[1] is None
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "main thread" in caplog.text
     trainer.kill()
-    assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
+    assert await_pidfd(watcher) == exited(signal=signal.SIGKILL)
 
 
 def test_a_trainer_exit_is_detected_if_a_non_main_thread_holds_the_mutex(start_trainer: StartTrainer) -> None:
@@ -363,7 +366,7 @@ def test_a_trainer_exit_is_detected_if_a_non_main_thread_holds_the_mutex(start_t
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
     await_readable(watcher.fds()[0])
-    assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
+    assert await_pidfd(watcher) == exited(signal=signal.SIGKILL)
 
 
 # --- process state ---------------------------------------------------------------------------------
@@ -376,9 +379,9 @@ def test_a_trainer_stopped_by_sigstop_is_reported_as_stopped_and_not_as_exited(
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.process.send_signal(signal.SIGSTOP)
     os.waitid(P_PIDFD, trainer.pidfd, os.WSTOPPED)
-    assert watcher.poll() == ProcessState("T")
+    assert watcher.poll() == (TrainerStatus(is_suspended=True), None)
     trainer.kill()
-    assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+    assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
 
 
 def stat(letter: str, flags: int = 0x400000, exit_status: int | None = 0) -> ProcStat:
@@ -418,23 +421,23 @@ def own_pidfd() -> Iterator[int]:
 
 @pytest.mark.core
 @pytest.mark.parametrize(
-    ("entry", "state"),
+    ("entry", "cause"),
     [
-        (ScriptedEntry(ALIVE), ProcessState("S")),
+        (ScriptedEntry(ALIVE), None),
         # The fatal signal arrives between two reads of /proc/PID/stat.
-        (ScriptedEntry(ALIVE, DUMPING, dumping=True), ProcessState("S", True, Death(signal=11, core=True))),
-        (ScriptedEntry(ALIVE, dumping=True), ProcessState("S", True, Death(core=True))),
-        (ScriptedEntry(HIDDEN, dumping=True), ProcessState("S", True, Death(core=True))),
-        (ScriptedEntry(DUMPING, dumping=True, no_core=True), ProcessState("D", True, Death(signal=11))),
+        (ScriptedEntry(ALIVE, DUMPING, dumping=True), exited(signal=11, core_dumped=True)),
+        (ScriptedEntry(ALIVE, dumping=True), exited(core_dumped=True)),
+        (ScriptedEntry(HIDDEN, dumping=True), exited(core_dumped=True)),
+        (ScriptedEntry(DUMPING, dumping=True, no_core=True), exited(signal=11)),
     ],
     ids=["alive", "dumping", "dumping, an older kernel", "dumping, hidden", "no core allowed"],
 )
 def test_a_process_that_is_still_dumping_core_is_already_reported_as_exited(
-    monkeypatch: pytest.MonkeyPatch, own_pidfd: int, entry: ProcEntry, state: ProcessState
+    monkeypatch: pytest.MonkeyPatch, own_pidfd: int, entry: ProcEntry, cause: Cause | None
 ) -> None:
-    """A fake /proc ``entry`` simulates the process, and ``state`` is what the watcher must report."""
+    """A fake /proc ``entry`` simulates the process, and ``cause`` is what the watcher must report."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: entry)
-    assert ProcessWatcher(None, own_pidfd).poll() == state
+    assert ProcessWatcher(None, own_pidfd).poll() == (TrainerStatus(), cause)
 
 
 @pytest.mark.core
@@ -444,8 +447,8 @@ def test_an_exit_status_that_procfs_hides_from_the_watcher_is_reported_as_unknow
     """After the exit, a hidden status reads as 0, so the watcher must detect the restriction earlier."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
-    assert watcher.poll() == ProcessState("S")
-    assert watcher.poll().death == Death()
+    assert watcher.poll() == (TrainerStatus(), None)
+    assert watcher.poll()[1] == exited()
 
 
 def test_without_procfs_the_exit_is_detected_by_the_pidfd(
@@ -459,9 +462,9 @@ def test_without_procfs_the_exit_is_detected_by_the_pidfd(
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert "/proc" in caplog.text
     assert watcher.fds() == (trainer.pidfd,)
-    assert watcher.poll() == ProcessState("?")
+    assert watcher.poll() == (TrainerStatus(), None)
     trainer.kill()
-    assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())
+    assert await_pidfd(watcher) in (exited(signal=signal.SIGKILL), exited())
 
 
 # --- missing system features -------------------------------------------------------------------------
@@ -480,7 +483,7 @@ def test_the_watcher_falls_back_to_the_pidfd_if_the_shared_page_cannot_be_mapped
     assert "only the pidfd" in caplog.text
     assert watcher.status is None
     trainer.kill()
-    assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
+    assert await_pidfd(watcher) == exited(signal=signal.SIGKILL)
 
 
 @pytest.mark.core
@@ -511,7 +514,7 @@ def test_an_exit_is_detected_even_if_the_trainers_python_lacks_memfd_create_and_
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
     trainer.kill()
-    assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
+    assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
 
 
 @pytest.mark.core
@@ -529,7 +532,7 @@ def test_a_denied_memfd_or_pidfd_syscall_is_logged_once_and_the_status_stays_wri
     (text,) = caplog.messages
     assert "(Operation not permitted)" in text
     watched.status.write(phase=1, progress=2, step=3)
-    assert watched.status.read() == Status(phase=1, progress=2, step=3, stop_scope=0)
+    assert watched.status.read() == TrainerStatus(Phase(1), progress=2, step=3)
     watched.close()
 
 
@@ -559,15 +562,15 @@ def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_tr
     trainer = start_trainer(trainer_code)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
-    assert watcher.status.read() == Status(phase=0, progress=0, step=0, stop_scope=0)
+    assert watcher.status.read() == TrainerStatus(Phase(0), progress=0, step=0)
     trainer.go()
     assert trainer.link.recv(1) == b"1"
-    assert watcher.status.read() == Status(phase=2, progress=2**63, step=7, stop_scope=0)
+    assert watcher.status.read() == TrainerStatus(Phase(2), progress=2**63, step=7)
     trainer.go()
     assert trainer.link.recv(1) == b"2"
     trainer.kill()
-    assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
-    assert watcher.status.read() == Status(phase=2, progress=8, step=7, stop_scope=0)
+    assert await_mutex(watcher) == exited(signal=signal.SIGKILL)
+    assert watcher.status.read() == TrainerStatus(Phase(2), progress=8, step=7)
 
 
 # --- wait statuses ---------------------------------------------------------------------------------------
@@ -577,15 +580,15 @@ def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_tr
 @pytest.mark.parametrize(
     ("status", "expected_exit"),
     [
-        (None, Death()),
-        (0, Death(exit_code=0)),
-        (3 << 8, Death(exit_code=3)),
-        (255 << 8, Death(exit_code=255)),
-        (9, Death(signal=9)),
-        (11 | 0x80, Death(signal=11, core=True)),
+        (None, exited()),
+        (0, exited(exit_code=0)),
+        (3 << 8, exited(exit_code=3)),
+        (255 << 8, exited(exit_code=255)),
+        (9, exited(signal=9)),
+        (11 | 0x80, exited(signal=11, core_dumped=True)),
     ],
 )
 def test_a_waitpid_status_is_decoded_into_an_exit_code_or_a_signal_and_core_dump_flag(
-    status: int | None, expected_exit: Death
+    status: int | None, expected_exit: Cause
 ) -> None:
-    assert Death.from_wait_status(status) == expected_exit
+    assert exit_cause(status) == expected_exit
