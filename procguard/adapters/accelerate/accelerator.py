@@ -18,6 +18,7 @@ from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
 from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import Rates, TrainLoader
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
@@ -509,20 +510,16 @@ class Accelerator(accelerate.Accelerator):
 
     def _write(self, path: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
         config = self.project_configuration
-        naming, iteration = config.automatic_checkpoint_naming, config.iteration
-        config.automatic_checkpoint_naming = False
         whole, all_ranks = self._manually_sharded(), self._writer.all_ranks
-        try:
-            with (
-                staged(
-                    self.manager, self._loader.elastic, path, all_ranks=all_ranks, keep_other_files=True
-                ) as directory,
-                saving_whole(*whole) if whole else nullcontext(),
-            ):
-                super().save_state(str(directory), safe_serialization and not whole, **kwargs)
-        finally:
-            config.automatic_checkpoint_naming, config.iteration = naming, iteration
-        if naming and self.process_index == 0:
+        with (
+            replaced(config.__dict__, {"automatic_checkpoint_naming": False, "iteration": config.iteration}),
+            staged(
+                self.manager, self._loader.elastic, path, all_ranks=all_ranks, keep_other_files=True
+            ) as directory,
+            saving_whole(*whole) if whole else nullcontext(),
+        ):
+            super().save_state(str(directory), safe_serialization and not whole, **kwargs)
+        if config.automatic_checkpoint_naming and self.process_index == 0:
             checkpoints.keep_latest(path.parent, config.total_limit)
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:

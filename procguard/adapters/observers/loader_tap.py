@@ -15,8 +15,8 @@ import threading
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -26,6 +26,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, dataloader, get_worker_info
 
 from procguard.adapters.observers.attributes import Attributes
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.generators import FrequentReader, restore_generators
 from procguard.adapters.torch.checkpointing.model_state import fingerprint
@@ -314,16 +315,10 @@ def current_listener() -> Callable[[Tap], None] | None:
     return _listeners.get((os.getpid(), threading.get_ident()))
 
 
-@contextmanager
-def listening(listener: Callable[[Tap], None] | None) -> Iterator[None]:
+def listening(listener: Callable[[Tap], None] | None) -> AbstractContextManager[None]:
     """Tap the loaders that begin a pass in this thread, however they are wrapped, and pass on their taps."""
     _install()
-    thread = os.getpid(), threading.get_ident()
-    outer, _listeners[thread] = _listeners.get(thread), listener
-    try:
-        yield
-    finally:
-        _listeners[thread] = outer
+    return replaced(_listeners, {(os.getpid(), threading.get_ident()): listener})
 
 
 @cache

@@ -15,6 +15,7 @@ from torch import nn
 from procguard.adapters.observers.attributes import Attributes
 from procguard.adapters.observers.choice import LOOP_KEY, Training
 from procguard.adapters.observers.ddp_state import DdpState
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
 from procguard.adapters.torch.checkpointing.engines import engine_state, local_tensors
@@ -35,14 +36,10 @@ _log.addFilter(once_per_console)
 
 def wrap(patches: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Until ``patches`` closes, call ``wrapper(original, ...)`` in place of a function of one object."""
-    original, own = getattr(owner, name), vars(owner)
+    original = getattr(owner, name)
     replacement = partial(wrapper, original)
     replacement.__wrapped__ = original  # type: ignore[attr-defined]
-    if name in own:
-        patches.callback(own.__setitem__, name, own[name])
-    else:
-        patches.callback(own.pop, name, None)
-    own[name] = replacement
+    patches.enter_context(replaced(vars(owner), {name: replacement}))
 
 
 def with_progress(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import rotate_checkpoints
 
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.setup.builder import ReplicaBuilder
 from procguard.adapters.torch.trainers.checkpoint_directory import staged
@@ -92,22 +92,14 @@ class BaseTrainer(Trainer):
     def generate_inputs(self, batch: Any, number: int, buffer: Any) -> tuple[Any, Any]:
         """Return the inputs of micro-batch ``number`` and the new ``buffer``, for a trainer of TRL."""
         self._step, self._buffered_inputs = number, buffer
-        # Without ``ignore_data_skip``, TRL derives the number from the step if it has no buffer.
-        ignores, self.args.ignore_data_skip = self.args.ignore_data_skip, True
         self.model.train()
-        try:
+        # Without ``ignore_data_skip``, TRL derives the number from the step if it has no buffer.
+        with replaced(self.args.__dict__, {"ignore_data_skip": True}):
             return self._prepare_inputs(batch), self._buffered_inputs
-        finally:
-            self.args.ignore_data_skip = ignores
 
-    @contextmanager
-    def using_inputs(self, inputs: Any) -> Iterator[None]:
+    def using_inputs(self, inputs: Any) -> AbstractContextManager[None]:
         """Make ``training_step`` train on the result of ``generate_inputs``."""
-        self.__dict__["_prepare_inputs"] = lambda batch: inputs
-        try:
-            yield
-        finally:
-            del self.__dict__["_prepare_inputs"]
+        return replaced(self.__dict__, {"_prepare_inputs": lambda batch: inputs})
 
     @property
     def loss_since_log(self) -> Any:
@@ -196,11 +188,8 @@ class BaseTrainer(Trainer):
         with staged(
             self.manager, self._loader, checkpoint_path, all_ranks=self._writer.all_ranks
         ) as directory:
-            self._staging_dir = str(directory.parent)
-            try:
+            with replaced(self.__dict__, {"_staging_dir": str(directory.parent)}):
                 super()._save_checkpoint(model, trial)
-            finally:
-                self._staging_dir = None
             self._held.save(directory, self._replica.rank)
             # Restore the best checkpoint's path, which Trainer may have pointed at the staging directory.
             self.state.best_model_checkpoint = best
@@ -237,11 +226,8 @@ class BaseTrainer(Trainer):
         loss, _ = self.own_losses()
         steps = self.state.global_step - vars(self).get("_initial_global_step", 0)
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
-        limit, self.args.save_total_limit = self.args.save_total_limit, None
-        try:
+        with replaced(self.args.__dict__, {"save_total_limit": None}):
             return super()._finalize_training(*args)
-        finally:
-            self.args.save_total_limit = limit
 
     def _load_best_model(self) -> None:
         """Load the best checkpoint, if it is from an earlier step.

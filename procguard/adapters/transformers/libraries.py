@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any
+
+from procguard.adapters.patching import replaced
 
 GENERATING_TRAINERS = ("GRPOTrainer", "RLOOTrainer", "DistillationTrainer")
 
@@ -38,17 +39,10 @@ def gathers_negatives(trainer: Any) -> bool:
     return any(getattr(part, "gather_across_devices", False) for part in parts)
 
 
-@contextmanager
-def without_completion_logs(trainer: Any) -> Iterator[None]:
+def without_completion_logs(trainer: Any) -> AbstractContextManager[None]:
     """Keep TRL from writing its table of completions, which it does on rank 0 of every replica."""
     attributes = vars(trainer)  # only some of TRL's trainers have this option
-    if is_logging := attributes.get("log_completions"):
-        attributes["log_completions"] = False
-    try:
-        yield
-    finally:
-        if is_logging:
-            attributes["log_completions"] = is_logging
+    return replaced(attributes, {"log_completions": False} if attributes.get("log_completions") else {})
 
 
 def _inherits(value: Any, package: str, *names: str) -> bool:

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from procguard.adapters.patching import replaced
+
 
 @contextmanager
 def scaled_loss(accelerator: Any, factor: float, replicas: int) -> Iterator[None]:
@@ -17,13 +19,9 @@ def scaled_loss(accelerator: Any, factor: float, replicas: int) -> Iterator[None
 
     Accelerate's collectives take their size from ``PartialState``, which does not change.
     """
-    backward, own, state = accelerator.backward, vars(accelerator).get("backward"), accelerator.state
-    accelerator.backward = lambda loss, **options: backward(loss * factor, **options)
-    state.num_processes *= replicas
-    try:
+    backward, state = accelerator.backward, accelerator.state
+    with (
+        replaced(vars(accelerator), {"backward": lambda loss, **options: backward(loss * factor, **options)}),
+        replaced(vars(state), {"num_processes": state.num_processes * replicas}),
+    ):
         yield
-    finally:
-        state.num_processes //= replicas
-        del accelerator.backward
-        if own is not None:
-            accelerator.backward = own

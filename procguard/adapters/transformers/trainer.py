@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import MicroBatches, TrainingManager
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
@@ -178,14 +179,12 @@ class ProcGuardTrainer(BaseTrainer):
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         if self._matches_torchrun and self._expected_replicas > 1 and drops_last_on_several_ranks(self.args):
             self.args.dataloader_drop_last = True
-        persistent = self.args.dataloader_persistent_workers
         # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
         # replica has run fewer evaluations than its peers, so its results would differ from theirs.
-        self.args.dataloader_persistent_workers = False
         try:
-            return super().train(*args, **kwargs)
+            with replaced(self.args.__dict__, {"dataloader_persistent_workers": False}):
+                return super().train(*args, **kwargs)
         finally:
-            self.args.dataloader_persistent_workers = persistent
             self.accelerator.__dict__.pop("prepare_data_loader", None)
             self._late_commit.close()
             self._was_stopped = manager.should_stop() and self.state.global_step < self.state.max_steps
@@ -382,15 +381,12 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
-        self._is_nested = True
-        try:
+        with replaced(self.__dict__, {"_is_nested": True}):
             while left := len(self._remaining_batches):
                 # Call self.training_step, so that a subclass's override also runs for these batches.
                 losses.append(self.training_step(model, self._remaining_batches[0], num_items_in_batch))
                 if len(self._remaining_batches) != left - 1:
                     raise UsageError(BAD_OVERRIDE_ERROR)
-        finally:
-            self._is_nested = False
         if not self._has_fixed_batch:
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))

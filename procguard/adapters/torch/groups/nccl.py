@@ -11,9 +11,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any
@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.collective.fenced_group import QuorumConfig
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.groups.backends import allreduce_options, timeout_error
 from procguard.adapters.torch.groups.completion import (
@@ -52,6 +53,7 @@ WITHOUT_WATCHDOG = {
 
 Disabling async error handling is not enough. After a network error, the watchdog would still set a
 process-wide flag that makes the default group's heartbeat monitor kill the process.
+They are set only while a communicator is created, so that other process groups are unaffected.
 """
 
 _environment_lock = threading.Lock()
@@ -81,7 +83,7 @@ class NcclBackend:
         self._timeout_s = timeout_s
         self._device = device
         self._barrier, self._waiting = barrier, waiting
-        with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
+        with torch.cuda.device(device), _environment_lock, replaced(os.environ, WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
             # Completion callbacks need their own stream, or they would queue behind collectives. A
@@ -213,22 +215,6 @@ class NcclBackend:
         """Run ``on_complete`` on a side stream, because a later collective may block the training stream."""
         with torch.cuda.stream(self._result_stream):
             on_complete(problem)
-
-
-@contextmanager
-def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
-    """Set environment variables only within this context, so that other process groups are unaffected."""
-    with _environment_lock:
-        before = {name: os.environ.get(name) for name in values}
-        os.environ.update(values)
-        try:
-            yield
-        finally:
-            for name, value in before.items():
-                if value is None:
-                    del os.environ[name]
-                else:
-                    os.environ[name] = value
 
 
 def _kernels_finished(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:

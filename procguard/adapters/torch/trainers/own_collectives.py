@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.system.logs import once_per_console
 
@@ -34,19 +35,12 @@ class OwnCollectives:
 
     @contextmanager
     def watching(self, framework: Any, *, has_peers: bool) -> Iterator[None]:
-        names = [*((dist, name) for name in COLLECTIVES), *((framework, name) for name in self._methods)]
-        names = names if has_peers and not self._has_warned else []
-        before = [vars(owner).get(name) for owner, name in names]
-        for owner, name in names:
-            vars(owner)[name] = self._watched(getattr(owner, name), name)
-        try:
+        owners = [(dist, COLLECTIVES), (framework, self._methods)]
+        with ExitStack() as patches:
+            for owner, names in owners if has_peers and not self._has_warned else ():
+                watched = {name: self._watched(getattr(owner, name), name) for name in names}
+                patches.enter_context(replaced(vars(owner), watched))
             yield
-        finally:
-            for (owner, name), original in zip(names, before, strict=True):
-                if original is None:
-                    del vars(owner)[name]
-                else:
-                    vars(owner)[name] = original
 
     def _watched(self, original: Callable[..., Any], name: str) -> Callable[..., Any]:
         @wraps(original)
