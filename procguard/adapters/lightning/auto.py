@@ -18,7 +18,7 @@ from procguard.adapters.lightning.ddp_batches import DDPBatches
 from procguard.adapters.lightning.strategy import ProcGuardStrategy
 from procguard.adapters.lightning.unsupported_options import reject_unsupported_options
 from procguard.adapters.torch import ElasticLoader
-from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
+from procguard.adapters.torch.data.indexed_source import with_sampling
 from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -95,12 +95,7 @@ class DDPLikeStrategy(ProcGuardStrategy):
             dataloader = with_rank_batches(dataloader, replica.parallelism.data_ranks)
             batches = DDPBatches(dataloader, ranks, accumulation, limit, seed if shuffles else None)
             self._ddp_batches, batch_size = batches, batches.batch_size
-            copied = (*COPIED_LOADER_OPTIONS, "persistent_workers")
-            dataloader = DataLoader(
-                dataloader.dataset,
-                batch_sampler=batches,
-                **{name: getattr(dataloader, name) for name in copied},
-            )
+            dataloader = with_sampling(dataloader, batch_sampler=batches)
             trainer.limit_train_batches = 1.0
             if isinstance(interval, float) and interval < 1:
                 interval = max(1, int(batches.batches_per_rank * interval))

@@ -17,9 +17,9 @@ from procguard.adapters.torch.data.batch_order import BatchOrder
 from procguard.adapters.torch.data.generator_order import DistributedOrder
 from procguard.adapters.torch.data.global_batch import GlobalBatch
 from procguard.adapters.torch.data.indexed_source import (
-    COPIED_LOADER_OPTIONS,
     split_batch_sampler,
     standard_shuffle,
+    with_sampling,
 )
 from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.adapters.torch.groups.rank_values import all_gather_values
@@ -65,7 +65,7 @@ class TrainingData:
             )
         loader, order = with_rank_batches(original, ranks), None
         if isinstance(original, DataLoader) and type(original.sampler) is DistributedSampler:
-            loader = _with(original, batch_size=original.batch_size, shuffle=original.sampler.shuffle)
+            loader = with_sampling(original, batch_size=original.batch_size, shuffle=original.sampler.shuffle)
         if not isinstance(original, DataLoader) or original.batch_sampler is None:
             pass  # ElasticLoader rejects it
         elif isinstance(original.dataset, IterableDataset):
@@ -80,7 +80,7 @@ class TrainingData:
         if replicas > 1 and self.single_replica_error is not None:
             raise UsageError(self.single_replica_error)
         if order is not None:
-            loader = _with(loader, batch_sampler=order)
+            loader = with_sampling(loader, batch_sampler=order)
             size = size if self.torchrun is None else self.torchrun.global_batch_size
         self.loader = replica.loader(self._manager, loader, seed, parts if size is None else 1, size)
         self.loader.original = original
@@ -177,8 +177,3 @@ class TrainingData:
         if self.torchrun is not None and self.torchrun.layout.repeats > 1 and self._manager.share_offset:
             _log.warning("The global batch has changed, so the data position now follows the step number")
             self._manager.load_state_dict(self._manager.state_dict() | {"share_offset": 0})
-
-
-def _with(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
-    copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
-    return DataLoader(loader.dataset, **sampling, **copied)

@@ -139,6 +139,12 @@ def _sampler_for(manager: Replica, loader: DataLoader[Any], **options: Any) -> E
     return ElasticSampler(manager, dataset, custom.batch_size, custom=custom, **options)
 
 
+def with_sampling(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
+    """Return a loader with the same dataset and workers. ``sampling`` holds ``DataLoader`` arguments."""
+    copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
+    return DataLoader(loader.dataset, **sampling, **copied)
+
+
 def split_batch_sampler(batches: Any) -> tuple[Any, int | None]:
     """Return the sampler and batch size of a standard ``BatchSampler``, or else ``batches`` and None."""
     if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA_SAMPLERS:

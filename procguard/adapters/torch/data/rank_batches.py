@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from procguard.adapters.torch.data.custom_order import CustomOrder, RankShare, WholeSteps, sampler_chain
 from procguard.adapters.torch.data.indexed_source import (
-    COPIED_LOADER_OPTIONS,
     split_batch_sampler,
     standard_shuffle,
+    with_sampling,
 )
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.model.seeding import seeded
@@ -50,8 +50,7 @@ def with_rank_batches(loader: Any, ranks: int) -> Any:
             f"{type(batches).__name__} gives the ranks different numbers of batches ({list(lengths)}); pad "
             "or cut their shares to one length"
         )
-    copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
-    return DataLoader(loader.dataset, batch_sampler=RankBatches(batches, ranks), **copied)
+    return with_sampling(loader, batch_sampler=RankBatches(batches, ranks))
 
 
 def _has_own_order(loader: Any) -> bool:

@@ -19,7 +19,7 @@ from procguard.adapters.torch.checkpointing.resumed_state import ResumedState
 from procguard.adapters.torch.data.elastic_loader import ElasticLoader
 from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.data.generator_order import DistributedOrder, generator_seed
-from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
+from procguard.adapters.torch.data.indexed_source import with_sampling
 from procguard.adapters.torch.data.rank_batches import with_rank_batches
 from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_workers
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
@@ -122,8 +122,7 @@ class ReplicaBuilder:
         seed, keeps_order = options.pop("seed"), False
         if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
             keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
-            copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
-            loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
+            loader = with_sampling(loader, batch_size=loader.batch_size, shuffle=sampler.shuffle)
         if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
             if generator_seed(loader) is not None:
                 _log.warning(
