@@ -46,8 +46,8 @@ INTERVAL_S = 0.1
 """The rate limit for progress reports, and the background thread's polling interval."""
 REPEAT_S = 1.0
 """How often to resend a paused or waiting state, in case a report was lost."""
-COMPILATION_S_MAX = 600.0
-"""The longest time for which ``torch.compile`` may pause hang detection."""
+PAUSE_S_MAX = 600.0
+"""The longest time for which ``slow_work`` pauses hang detection."""
 
 _log = logging.getLogger(__name__)
 
@@ -93,6 +93,21 @@ def beat() -> bool:
     has_guard: bool = _heartbeat().keep_alive(allow_first=True)
     _reporter(os.getpid()).report(None)
     return has_guard
+
+
+@contextmanager
+def slow_work(why: str) -> Iterator[None]:
+    """Suspend hang detection for at most ``PAUSE_S_MAX``, because a compiler or a dataset can really hang."""
+    with ExitStack() as pause:
+        pause.enter_context(pause_progress(why))
+        timer = threading.Timer(PAUSE_S_MAX, pause.close)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
 
 
 def set_hang_timeout(owner: object, timeout_s: float) -> None:
@@ -299,11 +314,7 @@ _compilations: list[ExitStack] = []
 
 def _compilation_begins(*arguments: object) -> None:
     _compilations.append(stack := ExitStack())
-    stack.enter_context(pause_progress("compilation"))
-    timer = threading.Timer(COMPILATION_S_MAX, _compilation_ends)  # the compiler can hang, too
-    timer.daemon = True
-    stack.callback(timer.cancel)
-    timer.start()
+    stack.enter_context(slow_work("compilation"))
 
 
 def _compilation_ends(*arguments: object) -> None:

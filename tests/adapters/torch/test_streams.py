@@ -22,9 +22,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: E402
 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
-from procguard.adapters.torch.data import slow_work  # noqa: E402
 from procguard.adapters.torch.data.stream_plan import Position, Report, StepPlan  # noqa: E402
-from procguard.client import progress  # noqa: E402
+from procguard.client import progress  # noqa: E402  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
 from tests.harness.process import REPOSITORY  # noqa: E402
@@ -189,8 +188,8 @@ def test_resuming_a_peers_shard_is_a_pause_and_ordinary_reading_is_not(is_paused
 
 
 def test_a_pause_for_slow_work_ends_if_the_work_hangs(monkeypatch, is_paused):
-    monkeypatch.setattr(slow_work, "PAUSE_S_MAX", 0.01)
-    with slow_work.slow_work("seeking"):
+    monkeypatch.setattr(progress, "PAUSE_S_MAX", 0.01)
+    with progress.slow_work("seeking"):
         assert until(lambda: not is_paused())
 
 

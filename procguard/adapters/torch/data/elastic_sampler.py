@@ -12,7 +12,7 @@ from procguard.adapters.torch.data.batch_order import BatchPosition
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_order
 from procguard.adapters.torch.data.custom_order import CustomOrder
 from procguard.adapters.torch.data.generator_order import EpochPermutations
-from procguard.adapters.torch.data.slow_work import slow_work
+from procguard.client.progress import slow_work
 from procguard.client.step.replica import Replica
 
 SLOW_SHUFFLE_SAMPLES = 100_000

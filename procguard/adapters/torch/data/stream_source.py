@@ -17,10 +17,10 @@ from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_or
 from procguard.adapters.torch.data.job_values import job_maximum
 from procguard.adapters.torch.data.shard_readers import Key, ShardReaders
 from procguard.adapters.torch.data.shards import Shards
-from procguard.adapters.torch.data.slow_work import slow_work
 from procguard.adapters.torch.data.stream_plan import Cursor, Position, Report, StepPlan
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import derived_seed, seeded
+from procguard.client.progress import slow_work
 from procguard.errors import ProcGuardError, UsageError
 
 SHARD_STRIDE = 10**9
