@@ -174,6 +174,7 @@ MOVED = {
     "agent.worker_monitor": "agent.group.monitor",
     "agent.worker_runner": "agent.group.runner",
     "client.membership.connect": "client.membership.membership",
+    "client.step.peer_check": "client.step.formation",
     "config.guard": "guard.config.schema",
     "guard.remote.api": "guard.remote.launchers",
     "lighthouse.roster": "lighthouse.node_list",

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import logging
 import secrets
+import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from procguard.client.console import recovery_level
@@ -28,10 +30,10 @@ from procguard.client.step.description import (
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.heal_transfer import fetch_state
 from procguard.client.step.machine import Round, StepMachine
-from procguard.client.step.peer_check import PeerCheck
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.restart import check_restart
+from procguard.client.step.stop import STOP_POLL_S
 from procguard.client.step.train_state import Phases, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -108,7 +110,6 @@ class Formation:
         self._host = host
         self._on_divergence = on_divergence
         self._check_state_every = check_state_every
-        self._peer_check = PeerCheck(machine, membership, pg, abort, phases)
         self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
@@ -193,13 +194,51 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _compare_states(self, current: Round) -> None:
+        """Compare state checksums directly with the same rank of a standing quorum's other members.
+
+        A quorum request gives up the standing quorum, so a request during a lighthouse outage pauses
+        training. The members therefore request a quorum only if their checksums differ. That quorum
+        determines who has diverged and who heals.
+        """
         quorum, state_sum, step = current.compares_in, current.state_sum, self._state.progress.step
         if quorum is None or state_sum is None or not self.compares_directly:
             return
         # Only a quorum tells the peers that this replica has diverged permanently or has loaded a checkpoint.
-        if state_sum != DIVERGED and state_sum.healed_at != step:
-            is_confirmed = self._peer_check.confirms(quorum, step, state_sum.sums[0])
+        if state_sum == DIVERGED or state_sum.healed_at == step:
+            return
+        # Install the quorum for the duration of the wait, so that a peer's failure aborts it.
+        if not self._abort.install(quorum):
+            return
+        try:
+            is_equal = len(quorum.participants) == 1 or self._has_peers_checksum(
+                quorum, step, state_sum.sums[0]
+            )
+            is_confirmed = is_equal and self._abort.can_reuse(step) and self._membership.is_lease_valid()
             current.can_reuse = is_confirmed and current.can_reuse_if_equal
+        finally:
+            self._abort.begin_round()
+
+    def _has_peers_checksum(self, quorum: Quorum, step: int, checksum: int) -> bool:
+        done = threading.Event()
+        self._membership.call_later(STOP_POLL_S, partial(self._watch_stop, quorum, done))
+        try:
+            with self._phases.during(Phase.COLLECTIVE):
+                return self._pg.compare_checksums(checksum, step, self._options.timeout)
+        except CollectiveError as error:
+            _log.info("The state comparison failed; requesting a new quorum: %s", error)
+            self._abort.abort_quorum(quorum.quorum_id, "a state comparison failed")
+            return False
+        finally:
+            done.set()
+
+    def _watch_stop(self, quorum: Quorum, done: threading.Event) -> None:
+        """End the wait for a late peer if a stop is requested. Runs on the failure-handling thread."""
+        if done.is_set():
+            return
+        if self._machine.stop.requested[0]:
+            self._abort.abort_quorum(quorum.quorum_id, "stop requested while waiting for a peer")
+        else:
+            self._membership.call_later(STOP_POLL_S, partial(self._watch_stop, quorum, done))
 
     def _request_for_step(self, current: Round) -> Quorum:
         while observers_of(quorum := self._request(current)):

@@ -1,7 +1,7 @@
 """Detects diverged replicas by periodically comparing checksums of their training state.
 
 Each replica computes its checksum on the training thread at the start of a step, when the previous step's
-updates are complete. Unless ``peer_check`` finds all checksums equal, the replica sends its own with a quorum
+updates are complete. Unless ``formation`` finds all checksums equal, the replica sends its own with a quorum
 request. The quorum carries all members' checksums, and each replica compares them. A diverged replica can
 then *heal* by loading a peer's state (see ``heal_plan``).
 
