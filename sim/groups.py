@@ -83,7 +83,7 @@ class GroupEnd:
         self._ends: list[MemberEnd] = []
         self._waits: Task | None = None
         self._is_woken = False
-        self.client = GroupClient(name, rank, lookup, self._connect, self._clock, _sleep, member)
+        self.client = GroupClient(name, rank, lookup, self._connect, member, self._clock, _sleep)
 
     def on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         self.client.on_evicted(incarnation, cause)

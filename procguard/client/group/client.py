@@ -135,9 +135,9 @@ class GroupClient:
         group_rank: int,
         lookup: Callable[[float], tuple[str, int] | None],
         connect: Callable[[str, int], MemberTransport],
+        member: Member,
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], object] = time.sleep,
-        member: Member | None = None,
     ) -> None:
         self._member = member
         self.slow_rank_timeout_s = 0.0
@@ -189,19 +189,15 @@ class GroupClient:
         wait = _Stopwatch(self._clock)
         with self._lock:
             self._waiting, self._step = None, participant.step
-            if self._member is not None:
-                self._member.set_request_count(participant.round)
+            self._member.set_request_count(participant.round)
             known = self._last_quorum if can_reuse else None
             stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
 
             def request() -> RankRequest:
                 ttl_s = max(0.0, timeout_s - wait.elapsed_s())
-                if self._member is None or self._member.incarnation == participant.incarnation:
-                    return RankRequest(
-                        self._group_rank, ttl_s, epoch, participant, self._last_decision, stands
-                    )
-                rejoined = participant._replace(incarnation=self._member.incarnation)
-                return RankRequest(self._group_rank, ttl_s, epoch, rejoined, self._last_decision, None)
+                current = participant._replace(incarnation=self._member.incarnation)
+                cached = stands if current.incarnation == participant.incarnation else None
+                return RankRequest(self._group_rank, ttl_s, epoch, current, self._last_decision, cached)
 
             def remaining_s() -> float:
                 if self._rank_left_error is not None:
@@ -226,7 +222,7 @@ class GroupClient:
             formed = self._last_quorum = self._run_request(request, match_reply, remaining_s)
         if formed is None:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
-        if self._eviction is not None and self._member is not None:
+        if self._eviction is not None:
             current = self._member.incarnation
             is_member = any(each.incarnation == current for each in formed.quorum.participants)
             if is_member and current > self._eviction.incarnation:
@@ -253,16 +249,14 @@ class GroupClient:
 
         def request() -> Vote:
             nonlocal is_blocked
-            if error and self._member is not None and wait.elapsed_s() > BLOCKED_REPORT_S + step_s:
+            if error and wait.elapsed_s() > BLOCKED_REPORT_S + step_s:
                 if not is_blocked:
                     _log.warning(
                         "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
                     )
                 is_blocked = True
                 self._member.request_eviction(incarnation, blocked)
-            return Vote(
-                self._group_rank, self._member.incarnation if self._member else incarnation, round, commits
-            )
+            return Vote(self._group_rank, self._member.incarnation, round, commits)
 
         def match_reply(message: GroupMessage) -> CommitDecision | None:
             return message if isinstance(message, CommitDecision) and message.round == round else None
@@ -320,7 +314,7 @@ class GroupClient:
             self._wakeup.close()
 
     def _is_peer_ahead(self) -> bool:
-        return self._member is not None and (self._member.peer_step or 0) > self._step
+        return (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:
         if (eviction := self._eviction) is None:

@@ -170,7 +170,7 @@ class Membership:
             keys = options.keys.within_group() if options.keys else None
             connect = partial(ZmqMemberTransport, keys=keys, is_lighthouse=False)
             self._group = GroupClient(
-                self.replica_id, self.group_rank, self._find_group, connect, member=self._client
+                self.replica_id, self.group_rank, self._find_group, connect, self._client
             )
             self._group.slow_rank_timeout_s = options.progress_timeout_s if options.has_auto_timeout else 0.0
         self.training_thread: int | None = None

@@ -53,7 +53,9 @@ class Harness:
         self.servers: dict[tuple[str, int], GroupCore] = {}
         self.rank_0: Callable[[GroupCore], tuple[Effect, ...]] = lambda group: ()
         self.lighthouse: Any = None
-        self.client = GroupClient("g", 1, self._lookup, self._connect, self.clock, self.clock.advance)
+        self.client = GroupClient(
+            "g", 1, self._lookup, self._connect, Member(None), self.clock, self.clock.advance
+        )
 
     def _lookup(self, timeout_s: float) -> tuple[str, int] | None:
         self.lookups += 1
@@ -257,7 +259,7 @@ class Member:
 
     incarnation = INCARNATION
 
-    def __init__(self, peer_step: int) -> None:
+    def __init__(self, peer_step: int | None) -> None:
         self.peer_step, self.blocked = peer_step, []
 
     def set_request_count(self, number: int) -> None:
@@ -287,7 +289,7 @@ def test_a_vote_times_out_sooner_only_if_another_replica_is_at_a_later_step(
     """
     harness, member = Harness(), Member(peer_step)
     client = GroupClient(
-        "g", 1, harness._lookup, harness._connect, harness.clock, harness.clock.advance, member
+        "g", 1, harness._lookup, harness._connect, member, harness.clock, harness.clock.advance
     )
     if is_evicted:
         client.on_evicted(INCARNATION, Cause(CauseKind.STOPPED))
