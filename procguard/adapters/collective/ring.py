@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 
 from procguard.adapters.collective.fenced_group import BufferPool, without_traceback
 from procguard.adapters.collective.links import Links, RingConfig, close_link
+from procguard.client.step.work import divide_in_place
 from procguard.errors import CollectiveError, CollectiveMismatch, CollectiveTimeout, UsageError
 from procguard.system.wakeup import Wakeup
 
@@ -223,7 +224,7 @@ class Ring:
             self._exchange(outgoing, received)
             _UFUNCS[payload.op](segment, received, out=segment)
             if payload.op == "avg" and step == ranks - 2 and isinstance(payload, Payload):
-                _divide(segment, ranks)
+                divide_in_place([segment], ranks)
 
     def _exchange(self, outgoing: NDArray[Any], incoming: NDArray[Any]) -> None:
         """Send one segment and receive another concurrently, to avoid deadlock on full socket buffers."""
@@ -343,13 +344,6 @@ def _consume(views: list[memoryview], count: int) -> None:
         count -= len(views.pop(0))
     if count:
         views[0] = views[0][count:]
-
-
-def _divide(segment: NDArray[Any], ranks: int) -> None:
-    if segment.dtype.kind == "f":
-        segment /= ranks
-    else:
-        segment //= ranks
 
 
 def _describe(frame: bytes) -> str:
