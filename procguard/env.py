@@ -170,6 +170,14 @@ def parse_port(text: str) -> int | None:
     return None if text.startswith(K8S_SERVICE_URL_PREFIX) else integer_parser(0, PORT_MAX)(text)
 
 
+def parse_argument(name: str, parse: Callable[[str], T], text: str) -> T:
+    """Call ``parse``, and prefix any ``UsageError`` with the name of the argument."""
+    try:
+        return parse(text)
+    except UsageError as error:
+        raise UsageError(f"{name}: {error}") from None
+
+
 class Found(NamedTuple):
     """The name and value of an environment variable that is set."""
 

@@ -21,6 +21,7 @@ from procguard.env import (
     TrainerSettings,
     found_in,
     parse_address,
+    parse_argument,
     parse_name,
     parse_on_nonfinite,
 )
@@ -92,10 +93,9 @@ class ManagerOptions(MemberOptions):
         name = _validate_name("replica_id", replica_id) or _default_replica_id(settings, world_size)
         retries = settings.quorum_retries if settings.quorum_retries is not None else quorum_retries
         every = settings.check_state_every if settings.check_state_every is not None else check_state_every
-        try:
-            policy = parse_on_nonfinite("ignore" if on_nonfinite is None else on_nonfinite)
-        except UsageError as error:
-            raise UsageError(f"on_nonfinite: {error}") from None
+        policy = parse_argument(
+            "on_nonfinite", parse_on_nonfinite, "ignore" if on_nonfinite is None else on_nonfinite
+        )
         timeout = require_positive_timedelta("timeout", settings.timeout or timeout)
         progress_limit = timeout if progress == "auto" else progress
         return cls(
@@ -147,10 +147,7 @@ def _resolve_lighthouse(
     argument: str | None, settings: TrainerSettings, environ: Mapping[str, str]
 ) -> tuple[Address, str]:
     if argument is not None:
-        try:
-            address = parse_address(_validate_str("lighthouse_addr", argument))
-        except UsageError as error:
-            raise UsageError(f"lighthouse_addr: {error}") from None
+        address = parse_argument("lighthouse_addr", parse_address, _validate_str("lighthouse_addr", argument))
         return address, f"{address} (given as lighthouse_addr)"
     if settings.lighthouse is not None:
         address = Address(*current_address(settings.lighthouse.host, settings.lighthouse.port, environ))
@@ -204,12 +201,7 @@ def _default_replica_id(settings: TrainerSettings, world_size: int) -> str:
 
 
 def _validate_name(option: str, value: str | None) -> str | None:
-    if value is None:
-        return None
-    try:
-        return parse_name(_validate_str(option, value))
-    except UsageError as error:
-        raise UsageError(f"{option}: {error}") from None
+    return None if value is None else parse_argument(option, parse_name, _validate_str(option, value))
 
 
 def should_heal_divergence(value: object) -> bool:

@@ -28,7 +28,7 @@ from functools import lru_cache
 from typing import Any
 
 from procguard.client.membership.membership import TOKEN_BYTES, this_process
-from procguard.env import Address, WorkerSettings, parse_address, parse_name
+from procguard.env import Address, WorkerSettings, parse_address, parse_argument, parse_name
 from procguard.errors import ProtocolError, UsageError
 from procguard.system.threads import JobThread
 from procguard.system.wakeup import Wakeup
@@ -286,17 +286,10 @@ def _find_guard(
 ) -> tuple[Address | None, str | None]:
     """Return the guard's address and this worker's ID, or ``(None, None)`` without a guard."""
     found = WorkerSettings.read(environ)
-    address = _parse_argument("guard", parse_address, guard) if guard is not None else found.guard
-    name = _parse_argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
+    address = parse_argument("guard", parse_address, guard) if guard is not None else found.guard
+    name = parse_argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
     if (address is None) == (name is None):
         return address, name
     given = f"guard {address}" if address else f"worker_id {name!r}"
     missing = "PROCGUARD_WORKER_ID" if address else "PROCGUARD_GUARD"
     raise UsageError(f"{given} is set without {missing}; set both or neither (a guard sets both)")
-
-
-def _parse_argument(name: str, parse: Callable[[str], Any], text: str) -> Any:
-    try:
-        return parse(text)
-    except UsageError as error:
-        raise UsageError(f"{name}: {error}") from None
