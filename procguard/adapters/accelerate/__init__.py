@@ -5,16 +5,10 @@ This package uses only Accelerate's public API.
 
 from __future__ import annotations
 
-try:
+from procguard.adapters.requirements import explain_missing
+
+with explain_missing(__name__, "'procguard[accelerate]'", accelerate="Accelerate"):
     import accelerate
-except ModuleNotFoundError as error:
-    if error.name != "accelerate":
-        raise
-    raise ModuleNotFoundError(
-        "procguard.adapters.accelerate requires Accelerate, which is not installed. Run: pip install "
-        "'procguard[accelerate]'",
-        name="accelerate",
-    ) from None
 
 if not (1, 3) <= tuple(int(part) for part in accelerate.__version__.split(".")[:2]) < (2, 0):
     raise ImportError(

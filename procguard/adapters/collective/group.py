@@ -12,14 +12,10 @@ from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
-try:
+from procguard.adapters.requirements import explain_missing
+
+with explain_missing("procguard.adapters.collective", "numpy", numpy="numpy"):
     import numpy as np  # imported first, for a clear error if it is missing
-except ModuleNotFoundError as error:
-    if error.name != "numpy":
-        raise
-    raise ModuleNotFoundError(
-        "procguard.adapters.collective needs numpy, which is not installed: pip install numpy", name="numpy"
-    ) from None
 
 from numpy.typing import NDArray
 

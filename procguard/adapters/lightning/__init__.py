@@ -6,16 +6,10 @@ sharding within a replica. All use of Lightning's private API is confined to the
 
 from __future__ import annotations
 
-try:
+from procguard.adapters.requirements import explain_missing
+
+with explain_missing(__name__, "'procguard[lightning]'", lightning="Lightning"):
     import lightning
-except ModuleNotFoundError as error:
-    if error.name != "lightning":
-        raise
-    raise ModuleNotFoundError(
-        "procguard.adapters.lightning requires Lightning, which is not installed. Run: pip install "
-        "'procguard[lightning]'",
-        name="lightning",
-    ) from None
 
 if not (2, 6) <= tuple(int(part) for part in lightning.__version__.split(".")[:2]) < (3, 0):
     # The version range is restricted because the adapter relies on Lightning's private loop counters.

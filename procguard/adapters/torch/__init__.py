@@ -19,16 +19,10 @@ Each directory imports only from those listed below it:
 
 from __future__ import annotations
 
-try:
+from procguard.adapters.requirements import explain_missing
+
+with explain_missing(__name__, "'procguard[torch]'", torch="PyTorch"):
     import torch  # noqa: F401  # imported first, to give a clear error if it is missing
-except ModuleNotFoundError as error:
-    if error.name != "torch":
-        raise
-    raise ModuleNotFoundError(
-        "procguard.adapters.torch needs PyTorch, which is not installed; "
-        "install it, or ProcGuard with it: pip install 'procguard[torch]'",
-        name="torch",
-    ) from None
 
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus

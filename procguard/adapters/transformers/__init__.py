@@ -6,17 +6,13 @@ Transformers APIs is confined to ``internals``.
 
 from __future__ import annotations
 
-try:
+from procguard.adapters.requirements import explain_missing
+
+with explain_missing(
+    __name__, "'procguard[transformers]'", accelerate="Accelerate", transformers="Transformers"
+):
     import accelerate  # noqa: F401 - fail at import time, not later in Trainer.__init__
     import transformers
-except ModuleNotFoundError as error:
-    if error.name not in {"transformers", "accelerate"}:
-        raise
-    raise ModuleNotFoundError(
-        f"procguard.adapters.transformers requires {error.name}, which is not installed. Run: pip install "
-        "'procguard[transformers]'",
-        name=error.name,
-    ) from None
 
 if transformers.__version__.split(".")[0] != "5":
     # The adapter overrides Trainer methods that are not part of the stable API of Transformers.
