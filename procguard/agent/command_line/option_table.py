@@ -164,7 +164,7 @@ OPTIONS = (
         "stalled-restarts",
         FAILURES,
         "Fail after N consecutive restarts without a new step (0 disables the limit). Workers report "
-        "steps through report_step() or a Manager.  [default: 3]",
+        "steps through report_progress(), a Checkpointer or a Manager.  [default: 3]",
         values.integer(0),
         "3",
         "N",
