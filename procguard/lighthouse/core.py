@@ -277,7 +277,7 @@ class Core:
         if beacon_due:
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
-            self.rendezvous.evict_replaceable_nodes(now)
+            self.rendezvous.evict_replaceable_nodes(self.node_list.lease, now)
             for job in self.members.jobs.values():
                 self._quorums.poll_standing_quorum(job, now)
                 self._quorums.answer_quarantined(job, now)

@@ -68,6 +68,7 @@ class NodeList:
 
     Attributes:
         lease_until: the time from which the lighthouse must call ``retire_if_replaceable`` before each event.
+        lease: the owner's last update.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class NodeList:
         # A successor whose owner freezes before its first update must not stay unfenced.
         self.lease_until = now + CLAIMS_S if options.restarted and options.owner else inf
         self.is_retired = False
+        self.lease: LeaseUpdate | None = None
         self._owner, self._launch = options.owner, options.launch
         self._launches, self._runs, self._ids, self._outbox = launches, runs, ids, outbox
         self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
@@ -103,6 +105,7 @@ class NodeList:
     def update_lease(self, peer: bytes, update: LeaseUpdate, now: float) -> None:
         if update.owner != self._owner:
             return
+        self.lease = update
         if not self._number:
             for launcher in self._launchers.values():
                 launcher.heard_number = update.number

@@ -108,8 +108,8 @@ class Recorder:
         note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
         self._send(note._replace(seconds=max(0.0, undetected_s), culprits=tuple(map(clipped, culprits))))
 
-    def failed_to_start(self, replica: str, cause: str, attempt_s: float) -> None:
-        """Report an attempt that failed before its first step, which the lighthouse may not have seen."""
+    def attempt_failed(self, replica: str, cause: str, attempt_s: float) -> None:
+        """Report a failed attempt. It counts only if the lighthouse has not seen the failure."""
         note = described(EventKind.FAILED_START, replica, [socket.gethostname()], cause)
         self._send(note._replace(seconds=attempt_s))
 
@@ -131,9 +131,11 @@ class Recorder:
             self._notes[uuid4().hex] = time.monotonic(), note
         self._wake.set()
 
-    def started(self, attempt: int, hosts: Sequence[str]) -> None:
+    def started(self, attempt: int, hosts: Sequence[str], *, was_spare: bool = False) -> None:
         """Record a start of the workers of a job without replicas."""
         with self._lock:
+            if was_spare:  # this node's own record has a gap, so continue the stored one
+                self._journal = Journal(uuid4().hex)
             self._journal.started(attempt, hosts, self._now())
 
     def stepped(self, step: int | None, idle_s: float = 0.0) -> None:
@@ -249,12 +251,13 @@ class Recorder:
         written, due_at, is_last = None, 0.0, False
         while not is_last:
             is_last = self._stop_writing.wait(POLL_S)
-            directory, cursor = self._directory(), self._journal.cursor
+            directory, journal = self._directory(), self._journal
+            cursor = journal.cursor
             writes = self._is_appointed or self._is_writer()
             # A successor needs the step time to account for the steps after the last write.
-            state = directory, writes, cursor, self._journal.record.timed_steps > 0
+            state = (directory, writes, journal), cursor, journal.record.timed_steps > 0
             if directory and cursor[0] and (is_last or state != written or time.monotonic() >= due_at):
-                if written is None or written[:2] != state[:2]:
+                if written is None or written[0] != state[0]:
                     self._name = ""
                 written, due_at = state, time.monotonic() + WRITE_S
                 try:

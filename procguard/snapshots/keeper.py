@@ -12,6 +12,7 @@ slots directly. The messages are JSON:
     trainer:  {"stopped": true}   this trainer is exiting because a stop was requested
     keeper:   {"restart": true}   the next SIGTERM is for a restart, not a preemption
     trainer:  {"save": BOOL}      training cannot continue, or continues again
+    trainer:  {"earlier": N}      the launcher counts N steps of the script's earlier trainings
     trainer:  {"finished": STEP}  from rank 0: the job has ended normally with this checkpoint
 
 A connection that begins with ``{"directory": PATH, "mirrors": true}`` belongs to ``MirrorService`` instead.
@@ -25,8 +26,8 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
@@ -66,12 +67,15 @@ class _Canceled(CheckpointError):
 class SnapshotKeeper:
     """Serves slots to the trainers on this node. It allocates no memory until a trainer connects.
 
-    ``stop_requested`` becomes True when a trainer sends the ``stopped`` message.
+    Attributes:
+        stop_requested: becomes True when a trainer sends the ``stopped`` message.
+        relaunch_step: after ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved.
     """
 
     def __init__(self) -> None:
         self._path = ""
         self.stop_requested = False
+        self.relaunch_step: int | None = None
         self._node = uuid4().hex
         self._lock = threading.Lock()
         self._slots: dict[Location, list[Slot]] = {}
@@ -80,6 +84,9 @@ class SnapshotKeeper:
         """The directories that the trainers have used since their last restart."""
         self._left: set[Location] = set()
         self._finished: dict[Location, int] = {}
+        self._earlier_steps: dict[Location, int] = {}
+        self._saved_mirror: int | None = None
+        """The value that ``mirrored_step`` had when a mirrored snapshot was last found on disk."""
         self._saving: threading.Event | None = None
         """Cancels the write that ``save`` has started."""
         self._lost: set[int] = set()
@@ -102,9 +109,16 @@ class SnapshotKeeper:
 
     @property
     def mirrored_step(self) -> int | None:
-        """The step of the mirrors that this node holds for the trainers' latest directory. Never blocks."""
-        services = tuple(self._mirrors.values())
-        return services[-1].store.step if services else None
+        """The step of the mirrors that this node holds for the latest training, as the launcher counts."""
+        for path, service in tuple(self._mirrors.items())[-1:]:
+            if (step := service.store.step) is not None:
+                return self._earlier_steps.get(path, 0) + step
+        return None
+
+    @property
+    def is_mirror_saved(self) -> bool:
+        """Whether a checkpoint has taken the mirrors' place, so that losing more nodes costs no state."""
+        return self._saved_mirror is not None and self._saved_mirror == self.mirrored_step
 
     def _listen(self) -> None:
         with suppress(OSError):
@@ -149,13 +163,15 @@ class SnapshotKeeper:
         """Start writing the newest snapshot, because training cannot continue. Does not block.
 
         Args:
-            lost: the ranks of lost nodes, whose mirrors must be written too.
+            lost: the ranks of nodes that the job has lost, which may include this one. If there are mirrors,
+                their step is written instead. It is the one that the survivors can complete, and a newer
+                checkpoint would keep the job from resuming from memory.
         """
         with self._lock:
             self._lost.update(lost)
             if self._saving is None and self._writer is None:
                 canceled = self._saving = threading.Event()
-                start_thread("procguard-writer", self._save, canceled)
+                start_thread("procguard-writer", self._save, canceled, bool(lost))
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the slots."""
@@ -210,6 +226,8 @@ class SnapshotKeeper:
                     self.stop_requested = True
                 elif "save" in message:
                     self.save() if message["save"] else self._cancel_save()
+                elif "earlier" in message:
+                    self._earlier_steps[path] = message["earlier"]
                 elif "finished" in message:
                     self._finished[path] = message["finished"]
         self._connections.discard(connection)
@@ -279,6 +297,10 @@ class SnapshotKeeper:
             if is_last:
                 break
             is_last = self._closing.wait()
+        for directory in map(CheckpointDirectory, tuple(self._slots)):
+            with suppress(OSError):
+                if self._unsaved(directory):
+                    self.relaunch_step = max(directory.steps(), default=0)
         for path, step in tuple(self._finished.items()):
             self._complete(CheckpointDirectory(path), step)
 
@@ -294,16 +316,36 @@ class SnapshotKeeper:
                 directory.path,
             )
 
-    def _save(self, canceled: threading.Event) -> None:
+    def _save(self, canceled: threading.Event, is_node_lost: bool) -> None:
         def check() -> None:
             if canceled.is_set():
                 raise _Canceled
 
         for directory in map(CheckpointDirectory, tuple(self._slots)):
-            self._write(directory, Handover(directory), check, defers=True)
+            if is_node_lost and (mirrored := self._mirrored(directory.path)):
+                self._write_mirrored(directory, mirrored, check)
+            else:
+                self._write(directory, Handover(directory), check, defers=True)
         with self._lock:
             if self._saving is canceled:
                 self._saving = None
+
+    def _mirrored(self, path: Location) -> list[Snapshot]:
+        """Return this node's snapshots of which it also holds another node's part."""
+        held = {each.name for each in snapshots_in(self._mirrors[path].store.slots)}
+        return [each for each in snapshots_in(self._slots.get(path, ())) if each.name in held]
+
+    def _write_mirrored(
+        self, directory: CheckpointDirectory, snapshots: list[Snapshot], check: Callable[[], None]
+    ) -> None:
+        """Write immediately, because some parts have only one copy left. No other replica can be writing."""
+        mirrored_step, directory.job = self.mirrored_step, snapshots[0].metadata.part.job
+        with _reporting_errors(directory):
+            if not directory.has_step_or_later(snapshots[0].step):
+                check_owner(directory.path, snapshots[0].metadata.job)
+                self._write_snapshots(directory, snapshots, check)
+            if directory.has_step_or_later(min(each.step for each in snapshots)):
+                self._saved_mirror = mirrored_step
 
     def _cancel_save(self, *, keep_lost: bool = False) -> None:
         with self._lock:
@@ -331,7 +373,7 @@ class SnapshotKeeper:
             check()
             handover.record_progress()
 
-        try:
+        with closing(handover), _reporting_errors(directory):
             if snapshots := self._unsaved(directory):
                 check_owner(directory.path, snapshots[0].metadata.job)
                 handover.announce(snapshots[0])
@@ -341,12 +383,6 @@ class SnapshotKeeper:
                     snapshots = self._unsaved(directory)
             if snapshots:
                 self._write_snapshots(directory, snapshots, on_progress)
-        except (Overwritten, _Canceled):
-            pass  # a running trainer is replacing this snapshot with a newer one
-        except (OSError, ProcGuardError) as error:
-            _log.error("Could not write the newest snapshot to %s: %s", directory.path, error)
-        finally:
-            handover.close()
 
     def _write_snapshots(
         self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
@@ -401,6 +437,11 @@ class KeeperLink:
         with suppress(OSError):
             send(self._socket, {"save": is_wanted})
 
+    def announce_earlier_steps(self, steps: int) -> None:
+        """Tell the launcher by how much the steps that this trainer reports exceed its snapshots' steps."""
+        with suppress(OSError):
+            send(self._socket, {"earlier": steps})
+
     def announce_finish(self, step: int) -> None:
         """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
         with suppress(OSError):
@@ -421,6 +462,16 @@ class KeeperLink:
             while True:
                 if receive(self._socket)[0].get("restart"):
                     on_restart()
+
+
+@contextmanager
+def _reporting_errors(directory: CheckpointDirectory) -> Iterator[None]:
+    try:
+        yield
+    except (Overwritten, _Canceled):
+        pass  # a running trainer is replacing this snapshot with a newer one
+    except (OSError, ProcGuardError) as error:
+        _log.error("Could not write the newest snapshot to %s: %s", directory.path, error)
 
 
 def _await_writers(

@@ -60,7 +60,7 @@ class NodeListRequest(NamedTuple):
     """The newest step of a replica that is running, entirely on the launcher's node."""
 
 
-@optional_fields()
+@optional_fields("predecessor", "predecessor_silent_s")
 class LeaseUpdate(NamedTuple):
     """The owner's report on its lease, which is the right to host the job's lighthouse."""
 
@@ -71,6 +71,10 @@ class LeaseUpdate(NamedTuple):
     """When the lease lapses, on the monotonic clock of the owner's host. None if there is no lease."""
     is_lost: bool
     """Whether another launcher has taken the lease."""
+    predecessor: Text = ""
+    """The token of the launcher from which the owner took the lease to start this lighthouse, if any."""
+    predecessor_silent_s: Seconds = 0.0
+    """The time since that launcher's last record or answer."""
 
 
 @optional_fields("is_other_job", "stop_request")

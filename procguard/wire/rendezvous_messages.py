@@ -35,7 +35,7 @@ class HostedReplica(NamedTuple):
     quorum_timeout_s: Seconds
 
 
-@optional_fields("keep_alive_s", "replica", "has_default_keep_alive")
+@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher")
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
 
@@ -54,6 +54,8 @@ class NodeOffer(NamedTuple):
     replica: HostedReplica | None = None
     has_default_keep_alive: bool = False
     """Whether the user has left ``keep_alive_s`` unset, so that a spare may replace a node sooner."""
+    launcher: Text = ""
+    """The token with which the node would hold the lighthouse's lease, if the job has one."""
 
 
 class RoundNode(NamedTuple):
@@ -129,7 +131,7 @@ class CancelCause(NamedTuple):
     """The node that caused it, if any."""
 
 
-@optional_fields("failure_kind", "step", "mirrored_step")
+@optional_fields("failure_kind", "step", "mirrored_step", "is_mirror_saved")
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
 
@@ -154,6 +156,8 @@ class NodeReport(NamedTuple):
     step: UInt63 = 0
     mirrored_step: UInt63 | None = None
     """The step of the other node's snapshot that this one holds. Neither step changes ``serial``."""
+    is_mirror_saved: bool = False
+    """Whether the job has a checkpoint that is as recent as its mirrors. It does not change ``serial``."""
 
 
 NOTES_PREFIX = "procguard/notes/"

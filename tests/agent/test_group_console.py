@@ -14,6 +14,7 @@ from procguard.agent.group.machine import RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.spec import Diagnosis
 from procguard.report.console import groups
+from procguard.report.console.events import Interrupted, Started
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.record import Incident
 from procguard.report.recorder import Recorder, Summary
@@ -59,6 +60,16 @@ def test_the_diagnosed_hosts_reach_the_report(recorder, replica):
     EventReporter(agent, Mock(), Mock(), Mock()).diagnosed(Diagnosis("rank 2 raised", hosts=("far",)))
     launcher.poll(is_stopping=False)
     recorder.explain.assert_called_once_with(replica, "rank 2 raised", culprits=("far",))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_failure_after_the_last_step_is_reported_if_the_replica_restarts(recorder, restarts):
+    launcher = groups.GroupConsole(LaunchConsole(), recorder, ["1"])
+    launcher.post("1", Interrupted("rank 0 was killed by SIGKILL", 40, ["near"]))
+    if restarts:
+        launcher.post("1", Started(1, 1, 3, ["near"]))
+    launcher.poll(is_stopping=True)
+    assert recorder.attempt_failed.call_count == restarts
 
 
 def test_a_terminated_rank_is_named_only_if_no_launcher_explains_its_exit_in_time(recorder, monkeypatch):

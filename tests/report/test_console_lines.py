@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from procguard.report.console.events import Diagnosed, Interrupted, Raised, Started, Stepped
+from procguard.report.console.launch import LaunchConsole
 from procguard.report.console.replicas import ReplicaLines
 from procguard.report.console.wording import Errors
 from procguard.report.console.workers import WorkerLines
@@ -68,6 +69,23 @@ def test_a_lost_host_is_named_even_if_the_local_workers_failed_first():
     assert texts(line for fact in facts for line in console.step(fact, 0)) == [
         f"step 257: {EXITED.text}. Starting restart 1 of 3 without node-4."
     ]
+
+
+def test_a_returning_spare_does_not_blame_a_node_that_was_lost_while_it_waited():
+    console = WorkerLines(Errors())
+    console.step(Started(0, 0, 3, ["a", "b", "c"]), 0)
+    console.step(Interrupted("the lighthouse evicted this node", 5, [], is_failure=False), 1)
+    console.flush()
+    assert not console.step(Started(3, 0, 3, ["a", "e", "c"], was_spare=True), 60) + console.flush()
+
+
+@pytest.mark.parametrize("relaunch_step", [None, 40])
+def test_the_last_line_names_the_step_of_a_relaunch_if_the_stop_was_not_saved(caplog, relaunch_step):
+    console = LaunchConsole(is_command=True)
+    console.open("Running")
+    console.step, console.is_stopped, console.relaunch_step = 57, True, relaunch_step
+    console.close(143)
+    assert ("a relaunch resumes from step 40" in caplog.messages[-1]) is bool(relaunch_step)
 
 
 def test_a_failure_is_printed_even_if_no_restart_follows_soon():

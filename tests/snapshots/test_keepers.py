@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import threading
@@ -98,6 +99,51 @@ def test_the_survivors_of_a_lost_node_write_a_complete_checkpoint_without_their_
     nodes[lost].lose()
     assert until(CheckpointDirectory(tmp_path).steps) == [7]
     assert saved_shards(tmp_path, 7) == [node.data[7] for node in nodes]
+
+
+def test_the_mirrored_step_is_saved_without_delay_and_a_replaced_node_adds_no_newer_one(
+    start, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(keeper, "OTHER_WRITER_S", 1e6)
+    nodes = survivor, thawed = start(2)
+    for node in nodes:
+        assert not node.mirror(7).error
+        node.snapshot(8)
+    assert not survivor.keeper.is_mirror_saved
+    for node in nodes:
+        node.keeper.save([thawed.rank])
+        until(lambda node=node: node.keeper.is_mirror_saved)
+    directory = CheckpointDirectory(tmp_path)
+    assert (directory.steps(), directory.staged_ranks(8, "session-8")) == ([7], set())
+    assert not thawed.mirror(9, keep=7).error
+    assert not survivor.keeper.is_mirror_saved
+
+
+def test_the_mirrored_step_includes_earlier_trainings_and_outlasts_a_restart(start):
+    sender, holder = start(2)
+    assert not sender.mirror(7).error
+    holder.trainer.announce_earlier_steps(100)
+    until(lambda: holder.keeper.mirrored_step == 107)
+    holder.link.pair("next", [0], "session-7", sender.peer)
+    assert holder.keeper.mirrored_step == 107
+    holder.link.pair("last", [0], "", sender.peer)
+    assert holder.keeper.mirrored_step is None
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_keeper_that_cannot_save_knows_the_step_of_a_relaunch(start, tmp_path, monkeypatch, is_full):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    (node,) = start(1)
+    node.snapshot(7)
+    node.keeper.save()
+    until(CheckpointDirectory(tmp_path).steps)
+    node.snapshot(8)
+    if is_full:
+        monkeypatch.setattr(CheckpointDirectory, "stage", fail)
+    node.keeper.close()
+    assert node.keeper.relaunch_step == (7 if is_full else None)
 
 
 def test_a_restart_with_a_new_directory_is_reported_and_the_old_state_is_saved(start, tmp_path, caplog):

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -34,6 +35,24 @@ def launch(directory, host="node-1", cause="exited with code 1"):
     recorder.stepped(4)
     recorder.stepped(9)
     return recorder.finish("finished")
+
+
+def test_a_returning_spare_blames_the_node_that_it_replaces(tmp_path):
+    writes = {"a": True, "b": False}
+    first, returning = (Recorder(lambda: str(tmp_path), partial(writes.get, name)) for name in "ab")
+    for recorder in first, returning:
+        recorder.started(0, ["a", "b", "c"])
+        recorder.stepped(1)
+    for attempt, lost, hosts in (1, "b", ["a", "d", "c"]), (2, "c", ["a", "d", "e"]):
+        first.ended(described(EventKind.FAILURE, "", [lost], "lost"))
+        first.started(attempt, hosts)
+        first.stepped(attempt + 1)
+    first.close()
+    returning.started(3, ["b", "d", "e"], was_spare=True)
+    writes["b"] = True
+    returning.stepped(4)
+    returning.finish("finished")
+    assert [each.hosts for each in returning.incidents()] == [("b",), ("c",), ("a",)]
 
 
 def printed(*arguments):

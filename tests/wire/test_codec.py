@@ -48,7 +48,7 @@ from procguard.wire.messages import (
     UInt63,
     Welcome,
 )
-from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest
+from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
@@ -495,10 +495,16 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         NodeListAnswer: {"is_other_job": False, "stop_request": ""},
         LaunchStatus: {"remarks": ()},
         **{kind: {"sender": ""} for kind in (wire.Kill, wire.Drain)},
-        NodeReport: {"failure_kind": CancelKind.WORKER_FAILED, "step": 0, "mirrored_step": None},
+        NodeReport: {
+            "failure_kind": CancelKind.WORKER_FAILED,
+            "step": 0,
+            "mirrored_step": None,
+            "is_mirror_saved": False,
+        },
+        LeaseUpdate: {"predecessor": "", "predecessor_silent_s": 0.0},
         RunView: {"step": 0, "mirrored_step": None},
         RunStatus: {"cancel_cause": None},
-        NodeOffer: {"keep_alive_s": 0.0, "replica": None, "has_default_keep_alive": False},
+        NodeOffer: {"keep_alive_s": 0.0, "replica": None, "has_default_keep_alive": False, "launcher": ""},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},
         Departure: {"is_main": None},

@@ -97,6 +97,7 @@ class ObservedTraining(Checkpointer):
         }
         super().__init__(model=model, optimizer=own or None, state=others | state, **training.options)
         self._copies_in_background = False  # a callback may change the weights through ``.data``
+        self._snapshots.announce_earlier_steps(training.earlier_steps)
 
     @property
     def is_resuming(self) -> bool:

@@ -150,7 +150,7 @@ class Hosting:
         self.outcome: OutcomeView | None = None
         self.inherited_outcome: OutcomeView | None = None
         self.error: ProcGuardError | None = None
-        self.held_step = 0
+        self.held_step, self.token = 0, settings.token
         self._settings, self._directory = settings, directory
         self._presence, self._suspensions = Presence.PRESENT, SuspensionDetector(now, 2.0)
         self._grant: Incarnation | None = None
@@ -170,6 +170,8 @@ class Hosting:
         """The last storage error, and when the errors of its outage began and ended."""
         self._seen_at = self._contact_at = self._waiting_since = now
         self._holder_answered_at = -inf
+        self._predecessor, self._other_holder_heard_at = "", now
+        """The holder that this launcher has replaced, and the last sign of life of another holder."""
         self._conflict, self._conflict_since = "", inf
         self._was_doubted = False
         """Whether the lighthouse last took this launcher for one of another job."""
@@ -285,6 +287,8 @@ class Hosting:
         has_advanced = before is not None and (before.number, before.holder) != (record.number, record.holder)
         if has_advanced or before is None:
             self._seen_at = now
+            if not self.is_holder:
+                self._other_holder_heard_at = now
         if before is None or before.holder != record.holder:
             self._failing_since = inf
             self._holder_answered_at, self._ask_at = -inf, now
@@ -324,6 +328,7 @@ class Hosting:
         if before is not None and not (is_renewal or is_alone) and self._is_ours(before):
             # A new one at the fixed address lacks its predecessor's epoch, and would not wait for replicas.
             self._needs_start |= before.outcome is None
+            self._predecessor = before.holder
             # The holder may have been lost before it told ``node.machine`` of the job's success.
             for outcome in (before.outcome, self.outcome) if self.has_joined else ():
                 if _is_success(outcome):
@@ -353,9 +358,12 @@ class Hosting:
                 self._note_conflict(self._describe(where, answer.launch), answer.outcome, now)
             return
         self._directory = self._directory or answer.directory
+        if record is not None and answer.owner == record.holder != settings.token:
+            self._other_holder_heard_at = now
         if answer.is_retired:
             is_current = answer.owner == settings.token and answer.epoch > self._started_after_epoch
-            self._needs_start |= self.is_serving and is_current
+            if self.is_serving and is_current:
+                self._needs_start, self._predecessor = True, ""
             if self._needs_start and self._valid_until is not None and now > self._valid_until:
                 self._log_once(
                     f"The lighthouse has paused: this node cannot renew the lease in {self._directory}, and "
@@ -434,6 +442,7 @@ class Hosting:
         if gap_s := self._suspensions.tick(now):
             self._seen_at, self._contact_at = self._seen_at + gap_s, self._contact_at + gap_s
             self._holder_answered_at += gap_s
+            self._other_holder_heard_at += gap_s
             self._waiting_since += gap_s
         effects = [*self._start(now), *self._ask(now), *self._access(now)]
         self._check_waiting(now)
@@ -459,7 +468,10 @@ class Hosting:
         self._ask_at = now + (ASK_S if self.has_joined else FAST_ASK_S)
         if self._own_address is not None:
             number = record.number if record is not None and self.is_holder else 0
-            update = LeaseUpdate(settings.token, number, self._valid_until, not self.is_serving)
+            silent_s = max(0.0, now - self._other_holder_heard_at)
+            update = LeaseUpdate(
+                settings.token, number, self._valid_until, not self.is_serving, self._predecessor, silent_s
+            )
             yield Send(self._own_address, update)
         request = NodeListRequest(
             settings.token,

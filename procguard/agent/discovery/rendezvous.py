@@ -128,6 +128,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             keep_alive_s=found.keep_alive_s,
             has_default_keep_alive=not plan.rdzv_configs.keys()
             & {"keep_alive_interval", "keep_alive_max_attempt"},
+            launcher=hosting.state.token if hosting else "",
             is_shared=is_shared,
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,

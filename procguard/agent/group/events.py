@@ -43,10 +43,9 @@ class EventReporter:
     def starting(self) -> None:
         round_, self._is_interrupted = self._state.round, False
         hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
+        allowed = None if limit == UNLIMITED_RESTARTS else limit
         self._console.add(
-            Started(
-                round_.number - 1, round_.restart_count, None if limit == UNLIMITED_RESTARTS else limit, hosts
-            )
+            Started(round_.number - 1, round_.restart_count, allowed, hosts, self._state.was_spare)
         )
 
     def running(self) -> None:

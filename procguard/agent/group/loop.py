@@ -57,6 +57,7 @@ from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
 from procguard.wire.messages import LeaveReason
+from procguard.wire.rendezvous_messages import CancelKind
 
 _log = logging.getLogger(__name__)
 
@@ -97,6 +98,8 @@ class GroupLoop:
         self._inbox: Queue[object] = Queue()
         self._outcome: Outcome | None = None
         self._save_at = inf
+        self._has_current_mirrors = False
+        """Whether the mirrors on this node belong to the job's present set of nodes."""
         self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
 
     @property
@@ -147,7 +150,7 @@ class GroupLoop:
                     with contextlib.suppress(Empty):
                         event = self._inbox.get(timeout=timeout_s)
                     self._observe()
-                    self._report_mirror()
+                    self._exchange_state()
                     self._handle(event)
                 self._finish(self._outcome)
             return self._result(self._outcome)
@@ -173,7 +176,9 @@ class GroupLoop:
             self._console.recorder = stack.enter_context(
                 recording(
                     str(CHECKPOINT_DIR.read(self._link.environment) or ""),
-                    is_writer=lambda: state.round.number > 0 and state.round.group_rank == 0,
+                    is_writer=lambda: (
+                        state.round.number > 0 and state.round.group_rank == 0 and not state.was_spare
+                    ),
                 )
             )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
@@ -273,8 +278,14 @@ class GroupLoop:
         if (left_s := self._save_at - time.monotonic()) > 0:
             return left_s
         self._save_at = inf
-        self._runner.snapshots.save()
+        own = [worker.global_rank for worker in self._state.group.workers]
+        self._runner.snapshots.save(own if self._state.was_spare else ())
         return inf
+
+    def _save_mirrors(self, event: machine.RoundCanceled) -> None:
+        """Do not wait for the restart, because the lost node's state has only one copy left."""
+        if event.kind is CancelKind.NODE_LOST and self._runner.snapshots.mirrored_step is not None:
+            self._runner.snapshots.save(self._state.round.ranks_on(event.node))
 
     def _write_record(self) -> None:
         if self._directory and self._plan.on_agent_death == "keep":
@@ -320,6 +331,9 @@ class GroupLoop:
                 self._console.stop(event.number)
                 self._console.excuse_termination()
                 self._step(event)
+            case machine.RoundCanceled():
+                self._save_mirrors(event)
+                self._step(event)
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, machine.Event):
@@ -345,13 +359,21 @@ class GroupLoop:
     def _is_stop_requested(self) -> bool:
         return self._runner.snapshots.stop_requested or self._link.job_stopping.is_set()
 
-    def _report_mirror(self) -> None:
-        if isinstance(self._rendezvous, LighthouseRendezvous):
-            step, mirrored = self._hangs.last_step, self._runner.snapshots.mirrored_step
-            # Until the restarted workers train, the mirrors may be those of another set of nodes.
-            if step is None or not 0 <= step < 1 << 63 or self._machine.phase is not Phase.RUNNING:
-                step, mirrored = 0, None
-            self._rendezvous.record_steps(step, mirrored)
+    def _exchange_state(self) -> None:
+        """Learn from the rendezvous whether this node is a spare, and tell it what the mirrors protect."""
+        if not isinstance(self._rendezvous, LighthouseRendezvous):
+            return
+        self._state.was_spare |= self._rendezvous.is_spare
+        step, snapshots = self._hangs.last_step, self._runner.snapshots
+        if step is not None and 0 <= step < 1 << 63 and self._machine.phase is Phase.RUNNING:
+            self._has_current_mirrors = True
+        else:
+            step = 0
+            self._has_current_mirrors &= not self._state.was_spare
+        if self._has_current_mirrors:
+            self._rendezvous.record_steps(step, snapshots.mirrored_step, is_saved=snapshots.is_mirror_saved)
+        else:
+            self._rendezvous.record_steps(step, None, is_saved=False)
 
     def _missing_evidence(self) -> str:
         """Return why workers that only seem to hang cannot be told from those that do, or an empty string."""
@@ -408,8 +430,10 @@ class GroupLoop:
                 self._outcome = effect.outcome
 
     def _start(self, round_: Round) -> None:
+        self._has_current_mirrors &= len(round_.nodes) == len(self._state.round.nodes)
         self._runner.begin_round(round_)
         self._monitor.begin_round()
+        self._state.was_spare = False
         self._link.set_stop_reason(None)
         self._write_record()
         self._runner.start(self._calls.worker_environment, self._monitor.liveness.worker_environment)

@@ -47,7 +47,8 @@ class WorkerRunner:
         self._plan, self._state, self.preparation = plan, state, preparation
         self._events, self._post, link = events, post, preparation.link
         # Holds the workers' in-memory checkpoints, so it must outlive the workers
-        self.snapshots = stack.enter_context(closing(SnapshotKeeper()))
+        self.snapshots = SnapshotKeeper()
+        stack.callback(self._close_snapshots)
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, plan.on_agent_death, link))
         )
@@ -60,6 +61,10 @@ class WorkerRunner:
         self._stop = machine.StopWorkers("")
         self._kill_at = -inf
         """The monotonic time at which a stop in progress escalates to SIGKILL."""
+
+    def _close_snapshots(self) -> None:
+        self.snapshots.close()
+        self.preparation.link.console.relaunch_step = self.snapshots.relaunch_step
 
     def use_standby(self, standby: Standby | None, preload: tuple[str, ...], stack: ExitStack) -> None:
         """Fork the workers from a process that has imported their packages. A spare already has one."""

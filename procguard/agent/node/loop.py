@@ -113,6 +113,9 @@ class NodeLoop:
     def _finish(self, effect: machine.Exit) -> int:
         self._console.step, self._console.has_left = self._machine.outcome.step, effect.has_left
         self._console.is_stopped |= effect.code == STOPPED
+        steps = [thread.link.console.relaunch_step for thread in self._threads.values()]
+        if steps and None not in steps:  # one replica's checkpoint serves them all
+            self._console.relaunch_step = max(filter(None, steps), default=0)
         self._console.finish_report(effect.code)
         self._group_console.poll(is_stopping=True, is_ending=True)
         return effect.code

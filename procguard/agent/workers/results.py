@@ -53,6 +53,8 @@ class RoundState:
     def __init__(self, group: WorkerGroup) -> None:
         self.group, self.hostname = group, socket.gethostname()
         self.round = Round(0, 0, 0, (), "", 0)
+        self.was_spare = False
+        """Whether the job has run without this node since the node last started its workers."""
         self.files: Sequence[WorkerFiles] = ()
         self._exits: list[_ExitRecord] = []
         self._stop_began_at = inf

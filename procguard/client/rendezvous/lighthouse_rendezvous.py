@@ -85,6 +85,7 @@ class NodeOptions(NamedTuple):
     waits_as_spare: bool = False
     """Whether the time as a spare of a full run is exempt from ``join_timeout_s``."""
     has_default_keep_alive: bool = False
+    launcher: str = ""
 
 
 class LighthouseRendezvous:
@@ -192,9 +193,14 @@ class LighthouseRendezvous:
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
 
-    def record_steps(self, step: int, mirrored_step: int | None) -> None:
+    def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         with self._changed:
-            self._session.record_steps(step, mirrored_step)
+            self._session.record_steps(step, mirrored_step, is_saved=is_saved)
+
+    @property
+    def is_spare(self) -> bool:
+        with self._changed:
+            return self._session.is_spare
 
     def finished(self, *, is_final: bool = False) -> None:
         """Report that this node's workers succeeded.
@@ -341,6 +347,7 @@ class LighthouseRendezvous:
             options.keep_alive_s,
             options.replica,
             options.has_default_keep_alive,
+            options.launcher,
         )
 
     def _rejoin_if_evicted(self) -> None:

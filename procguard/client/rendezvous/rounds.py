@@ -35,6 +35,11 @@ class Round(NamedTuple):
     master_port: int
     """The configured port, or a port that was free on the first node when that node joined."""
 
+    def ranks_on(self, name: str) -> list[int]:
+        """Return the global ranks of a node's workers."""
+        names = [node.name for node in self.nodes for _ in range(node.local_world_size)]
+        return [rank for rank, each in enumerate(names) if each == name]
+
 
 def is_loopback(address: str) -> bool:
     return address in ("localhost", "::1") or address.startswith("127.")

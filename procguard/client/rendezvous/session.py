@@ -91,9 +91,9 @@ class NodeSession:
     def workers_failed(self, text: str, now: float, kind: CancelKind = CancelKind.WORKER_FAILED) -> None:
         self._change(now, failure=text or "no reason given", failure_kind=kind)
 
-    def record_steps(self, step: int, mirrored_step: int | None) -> None:
+    def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         """The next periodic report carries these."""
-        self._report = self._report._replace(step=step, mirrored_step=mirrored_step)
+        self._report = self._report._replace(step=step, mirrored_step=mirrored_step, is_mirror_saved=is_saved)
 
     def finished(self, finish: Finish, now: float) -> None:
         self._change(now, finish=finish)
@@ -142,6 +142,13 @@ class NodeSession:
     def waiting(self) -> RoundWaiting | None:
         """The last known reason why the next round has not formed."""
         return self.status.waiting if self.status else None
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether this node waits for a round while the job continues without it."""
+        is_waiting = self._report.offer is not None and self.is_answered
+        waiting = self.waiting if is_waiting else None
+        return waiting is not None and waiting.reason is RoundReason.GOES_ON and waiting.have > 0
 
     @property
     def end(self) -> RunEnd:

@@ -5,10 +5,11 @@ If the node was only slow, that costs a restart and the steps since its mirror, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from procguard.lighthouse.members import Slot
 from procguard.lighthouse.rendezvous.run import Run
+from procguard.wire.node_list_messages import LeaseUpdate
 
 SILENT_S = 3.0
 
@@ -24,11 +25,6 @@ def mirrored_step(run: Run) -> int | None:
 
 def replaceable_node(run: Run, slots: Iterable[Slot], heartbeat_timeout_s: float, now: float) -> Slot | None:
     """Return the node to evict now, if any. It must be the only silent one, so that its mirror survives."""
-    if run.round is None or mirrored_step(run) is None:
-        return None
-    offers = {each.name: each.offer for each in run.round.nodes}
-    if not all(offer.has_default_keep_alive for offer in offers.values()):
-        return None
     by_name = {slot.member.replica_id: slot for slot in slots}
     reachable = {
         name
@@ -37,10 +33,36 @@ def replaceable_node(run: Run, slots: Iterable[Slot], heartbeat_timeout_s: float
         and now - slot.responsive_since >= SILENT_S
         and not (slot.suspect or slot.stopped)
     }
-    if len(unreachable := offers.keys() - reachable) != 1:
+    names = {each.name for each in run.round.nodes} if run.round else set()
+    if len(unreachable := (names & by_name.keys()) - reachable) != 1:
         return None
     (name,) = unreachable
-    spares = [run.nodes[each].offer for each in reachable - offers.keys() if each in run.nodes]
-    has_spare = any(each and each.local_world_size == offers[name].local_world_size for each in spares)
-    silent = by_name.get(name)
-    return silent if has_spare and silent and now - silent.heartbeat_at >= SILENT_S else None
+    is_silent = now - by_name[name].heartbeat_at >= SILENT_S
+    return by_name[name] if is_silent and _is_replaceable(run, name, reachable) else None
+
+
+def is_predecessor_lost(run: Run, lease: LeaseUpdate) -> bool:
+    """After a takeover, return whether only the previous lighthouse's node is missing, and has timed out.
+
+    The other nodes could not report during the takeover, but that node's silence began before it.
+    """
+    missing = [each for each in run.round.nodes if each.name not in run.nodes] if run.round else []
+    if not lease.predecessor or [each.offer.launcher for each in missing] != [lease.predecessor]:
+        return False
+    timeout_s = SILENT_S if _is_replaceable(run, missing[0].name, run.nodes) else run.keep_alive_s
+    return lease.predecessor_silent_s >= timeout_s
+
+
+def _is_replaceable(run: Run, name: str, reachable: Collection[str]) -> bool:
+    """Return whether the job's state survives without a node, and spares can fill all vacant places."""
+    assert run.round is not None
+    offers = {each.name: each.offer for each in run.round.nodes}
+    if run.finished or not all(offer.has_default_keep_alive for offer in offers.values()):
+        return False
+    present = {each: node for each, node in run.nodes.items() if each in reachable}
+    others = [present[each] for each in offers if each in present]
+    vacancies = len(offers) - len(others)
+    is_mirrored = bool(others) and vacancies == 1 and all(each.mirrored_step is not None for each in others)
+    spares = [node.offer for each, node in present.items() if each not in offers and node.offer]
+    fitting = sum(each.local_world_size == offers[name].local_world_size for each in spares)
+    return fitting >= vacancies and (is_mirrored or any(each.is_mirror_saved for each in others))

@@ -18,11 +18,12 @@ from procguard.lighthouse.leases import EVICTION_RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s
-from procguard.lighthouse.rendezvous.replacement import mirrored_step, replaceable_node
+from procguard.lighthouse.rendezvous.replacement import is_predecessor_lost, mirrored_step, replaceable_node
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
 from procguard.wire.messages import Cause, CauseKind, Settings
+from procguard.wire.node_list_messages import LeaseUpdate
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
     NodeOffer,
@@ -153,10 +154,14 @@ class RendezvousRequests:
         run.is_failure_confirmed = True
         self._members.mark_changed(run.job_id)
 
-    def evict_replaceable_nodes(self, now: float) -> None:
+    def evict_replaceable_nodes(self, lease: LeaseUpdate | None, now: float) -> None:
         for job_id in sorted(self.runs.keys() & self._members.jobs.keys()):
-            slots, timeout_s = _slots(self._members.jobs[job_id]), self._settings.heartbeat_timeout_s
-            if (slot := replaceable_node(self.runs[job_id], slots, timeout_s, now)) is not None:
+            run, job = self.runs[job_id], self._members.jobs[job_id]
+            if self._timers.is_running(Timer.NODES_RECONNECT, job):
+                if lease is not None and is_predecessor_lost(run, lease):
+                    self._timers.stop(Timer.NODES_RECONNECT, job)
+                    self._members.mark_changed(job_id)
+            elif slot := replaceable_node(run, _slots(job), self._settings.heartbeat_timeout_s, now):
                 cause = Cause(CauseKind.HEARTBEAT_TIMEOUT, text=f"none for {now - slot.heartbeat_at:.3f} s")
                 self._members.end_rank(slot, Trigger.LEASE_EXPIRED, cause, now)
 

@@ -46,7 +46,16 @@ class LiveNode(NamedTuple):
 
 
 class Node:
-    __slots__ = ("can_restart", "incarnation", "mirrored_step", "offer", "peer", "serial", "step")
+    __slots__ = (
+        "can_restart",
+        "incarnation",
+        "is_mirror_saved",
+        "mirrored_step",
+        "offer",
+        "peer",
+        "serial",
+        "step",
+    )
 
     def __init__(self, incarnation: Incarnation) -> None:
         self.incarnation = incarnation
@@ -60,6 +69,7 @@ class Node:
         """The node's request to join the next round."""
         self.step = 0
         self.mirrored_step: int | None = None
+        self.is_mirror_saved = False
 
 
 class Run:
@@ -118,6 +128,7 @@ class Run:
                 return rejection
         node.peer, node.serial = peer, report.serial
         node.step, node.mirrored_step = report.step, report.mirrored_step
+        node.is_mirror_saved = report.is_mirror_saved
         if report.claim is not None:
             self._restore_round(report.claim)
         self.nodes[name] = node

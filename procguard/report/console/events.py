@@ -15,6 +15,8 @@ class Started(NamedTuple):
     restarts: int
     max_restarts: int | None
     hosts: list[str]
+    was_spare: bool = False
+    """Whether this node has missed the previous attempt, and so does not know why it ended."""
 
 
 class Stepped(NamedTuple):

@@ -30,6 +30,8 @@ class GroupConsole:
         self._lines = ReplicaLines(replicas, socket.gethostname(), console.errors)
         self._began_at = time.time()
         self._started_at: dict[str, float] = {}
+        self._failures: dict[str, Interrupted] = {}
+        """The failure of each replica's current attempt, if that attempt had trained."""
         self._is_stopping = False
 
     def post(self, replica: str, event: GroupEvent) -> None:
@@ -72,12 +74,14 @@ class GroupConsole:
         while self._events:
             replica, event = self._events.popleft()
             log_lines(self._lines.on_event(replica, event, now))
+            if isinstance(event, Interrupted) and event.is_failure and event.step is not None:
+                self._failures[replica] = event
             if isinstance(event, Diagnosed) and event.text:
                 self._recorder.explain(replica, event.text, culprits=event.hosts)
             elif isinstance(event, Interrupted) and event.is_hang:
                 self._recorder.explain(replica, event.text, undetected_s=event.undetected_s)
             elif isinstance(event, Interrupted) and event.is_failure and event.step is None:
-                self._recorder.failed_to_start(replica, event.text, now - self._started_at.get(replica, now))
+                self._report_attempt(replica, event, now)
             # The ranks of a node that is leaving can fail because their peers were terminated.
             elif (
                 isinstance(event, Interrupted)
@@ -86,4 +90,11 @@ class GroupConsole:
             ):
                 self._recorder.terminated(replica, event.hosts, event.text, is_failure=event.is_failure)
             elif isinstance(event, Started):
+                # The lighthouse does not see a failure after the last step. Only a restart shows that it
+                # was not a consequence of the job's end.
+                if failure := self._failures.pop(replica, None):
+                    self._report_attempt(replica, failure, now)
                 self._started_at[replica] = now
+
+    def _report_attempt(self, replica: str, failure: Interrupted, now: float) -> None:
+        self._recorder.attempt_failed(replica, failure.text, now - self._started_at.get(replica, now))

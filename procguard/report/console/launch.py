@@ -44,6 +44,8 @@ class LaunchConsole:
         self.has_left = False
         """Whether this node is exiting on its own, so that the job may continue."""
         self.step = self.failures = 0
+        self.relaunch_step: int | None = None
+        """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
         self.closing_remarks: list[str] = []
         self._is_framed, self._relay = is_command, relay
         self._opening_remarks: list[str] = []
@@ -126,6 +128,10 @@ class LaunchConsole:
             remarks.insert(0, f"These figures cover only this launch{repeats}")
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
+        if outcome == "stopped" and self.relaunch_step is not None and not has_left:
+            remarks.insert(
+                0, f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
+            )
         verb = LEFT if has_left else outcome.capitalize()
         log_lines([last_line(verb, step, duration_s, failures, goodput, report, *remarks)])
 
@@ -136,7 +142,7 @@ class LaunchConsole:
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
     match event:
         case Started():
-            recorder.started(event.attempt, event.hosts)
+            recorder.started(event.attempt, event.hosts, was_spare=event.was_spare)
         case Stepped():
             recorder.stepped(event.step, event.idle_s)
         case Interrupted() if event.is_failure or event.hosts:

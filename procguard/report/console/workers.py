@@ -62,6 +62,8 @@ class WorkerLines:
                 if event.step is not None:
                     self._setback = self._setback or (event.step, lost_s)
             case Started():
+                if event.was_spare:
+                    self._restarts, self._setback, self._unreported_hosts = None, None, set()
                 if self._restarts is not None and event.restarts > self._restarts:
                     self._action = f"Starting restart {event.restarts}"
                     if event.max_restarts is not None:

@@ -50,7 +50,7 @@ class MirrorStore:
 
     @property
     def step(self) -> int | None:
-        """The newest step that all expected ranks have sent since ``expect``, or None."""
+        """The newest step that all expected ranks have sent, or None."""
         steps = self._steps.copy()
         return min(steps.values()) if steps and steps.keys() == set(self._expected) else None
 
@@ -68,7 +68,7 @@ class MirrorStore:
                 with mirrors.lock:
                     for slot in mirrors.slots if rank not in ranks or not keep else ():
                         slot.release()
-            self._steps = {}
+            self._steps = {rank: step for rank, step in self._steps.items() if keep and rank in ranks}
 
     def close(self) -> None:
         self.expect(())

@@ -10,6 +10,7 @@ from procguard.agent.discovery.hosting import (
     LAPSED_S,
     NEWCOMER_DELAY_S,
     OUTCOME_RECORDED_S,
+    READ_S,
     RENEWALS_MISSED_MAX,
     VALID_S,
     AccessLease,
@@ -114,6 +115,17 @@ def test_a_launcher_contends_only_if_the_lighthouse_is_unreachable_and_the_lease
     launcher.answers = launcher.answers if is_reachable else {}
     assert not launcher.run(LAPSED_S - 1, is_renewed=is_renewed).has_contended
     assert launcher.run(5.0, is_renewed=is_renewed).has_contended is not (is_reachable or is_renewed)
+
+
+@pytest.mark.parametrize("answers_s", [0.0, 5.0])
+def test_the_winner_tells_its_lighthouse_how_long_the_previous_holder_has_been_silent(answers_s):
+    launcher = follower().run(READ_S + 1)  # sees the last record
+    launcher.answers = {HOME: ANSWER._replace(is_retired=True)}
+    launcher.run(answers_s)
+    launcher.answers = {}
+    update = launcher.run(LAPSED_S + 2).update
+    assert update.predecessor == RECORD.holder
+    assert update.predecessor_silent_s == pytest.approx(LAPSED_S + 2, abs=1.0)
 
 
 def test_the_winner_starts_one_lighthouse_after_the_recorded_epoch_and_keeps_renewing():

@@ -53,6 +53,7 @@ def test_the_job_succeeds_only_with_its_model(run, tmp_path, first_save, other_c
     _, errors = launcher.communicate()
     assert (launcher.returncode, (tmp_path / "model").exists()) == (expected, not expected), errors
     assert ("Run the command again" in errors) is bool(expected)
+    assert ("1 failure" in errors) or "kill" not in first_save, errors
 
 
 @pytest.mark.long

@@ -56,10 +56,11 @@ class Consolidation:
         self.restored: str | None = None
 
     def run(self, memory: SnapshotMemory | None, *, awaits_any_node: bool) -> int:
-        """Restore or publish the newest snapshot that can be completed. Return the newest step found at all.
+        """Restore or publish the newest snapshot that can be completed.
 
         Without ``memory``, nothing is restored.
-        With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own.
+        With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own,
+        and return its step. Otherwise return 0.
         """
         gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
         by_name: dict[str, list[_Holding]] = {}
@@ -75,7 +76,7 @@ class Consolidation:
                 break
             if self._publish(holdings):
                 break
-        return max((each.step for holdings in by_name.values() for each in holdings), default=0)
+        return 0
 
     def _describe(self, snapshot: Snapshot) -> _Holding:
         mirror = self._mirrors.get(snapshot.name)

@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
@@ -56,6 +57,8 @@ class Mirroring:
         self._neighbors = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
         self.newest: Mirrored | None = None
         """The newest snapshot that all ranks have mirrored."""
+        self._held: list[list[str]] = []
+        """The names of the mirrors that each rank found on its node after the restart."""
         self._sending: Mirrored | None = None
         self._outcome: CopyOutcome | None = None
         self._pace = Pace()
@@ -63,18 +66,21 @@ class Mirroring:
         self._target = self._problem = ""
 
     def find_mirrored(self, own: list[Snapshot], mirrors: list[Snapshot] | None) -> Snapshot | None:
-        """Return the first of this node's snapshots that all nodes have, along with a mirror. Collective.
+        """Return the snapshot that all nodes have and that most of them hold a mirror of, if any. Collective.
 
         Only the first rank of a node passes the ``mirrors`` that the node holds.
         """
-        names = {each.name for each in own} & {each.name for each in (own if mirrors is None else mirrors)}
-        common = names.intersection(*self._ranks.gather(sorted(names)))
-        return next((each for each in own if each.name in common), None)
+        common = set.intersection(*map(set, self._ranks.gather([each.name for each in own])))
+        self._held = self._ranks.gather([each.name for each in mirrors or ()])
+        counts = Counter(name for names in self._held for name in names if name in common)
+        return max(
+            (each for each in own if counts[each.name]), key=lambda each: counts[each.name], default=None
+        )
 
     def pair(self, session: str, kept: Snapshot | None, *, is_wanted: bool) -> bool:
         """Assign each node its target. Collective. Returns whether snapshots can be mirrored.
 
-        ``kept`` is a snapshot from before a restart whose mirrors are still complete.
+        ``kept`` is the result of ``find_mirrored``. Its missing mirrors are sent immediately.
         """
         ranks, link, own = self._ranks, self._link, None
         is_wanted = is_wanted and len(self._neighbors) < ranks.size and MIRRORS.read(os.environ) is not False
@@ -103,6 +109,8 @@ class Mirroring:
             is_paired = False
         is_paired = all(ranks.gather(is_paired))
         self.newest = Mirrored(kept.name, kept.step, time.time()) if kept else None
+        if is_paired and kept and kept.name not in self._held[target.ranks[0]]:
+            self.send(kept.by_rank[ranks.rank].slot, kept.name)
         return is_paired
 
     def begin(self, snapshot: str, step: int) -> None:
@@ -111,7 +119,7 @@ class Mirroring:
         self._pace.copy_began(self._voted_at)
 
     def send(self, slot: Slot, snapshot: str) -> None:
-        """Have the keeper copy a sealed slot. Runs on the copy thread, and does not block."""
+        """Have the keeper copy a sealed slot. Does not block."""
         keep = self.newest.snapshot if self.newest else ""
         reserved = len(self._neighbors) * below_peak_bytes()
         try:

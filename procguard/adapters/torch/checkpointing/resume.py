@@ -17,7 +17,7 @@ from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
-from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, snapshots_in
+from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, session_of, snapshots_in
 from procguard.snapshots.storage.failures import use_directory
 from procguard.system.logs import once_per_console
 
@@ -54,7 +54,7 @@ class Resumption:
         is_only_replica: whether no other replica can heal this one.
 
     Attributes:
-        reached_step: after ``run``, the highest step of which any rank found a trace, usable or not.
+        reached_step: after ``run``, the highest step that the latest attempt has left a trace of.
     """
 
     def __init__(
@@ -71,8 +71,11 @@ class Resumption:
         self._has_consolidated = False
         self._restored: str | None = None
         sealed = filter(None, (slot.read_sealed() for slot in slots))
-        steps = [each.metadata.part.step for each in sealed] + [each.step for each in mirrors or ()]
-        self.reached_step = max(steps, default=0)
+        indexes = [each.metadata for each in (*sealed, *(mirrors or ()))]
+        traces = [(each.job.since, each.part.step, session_of(each.part.snapshot)) for each in indexes]
+        self._trace = max(traces, default=(0.0, 0, ""))
+        """The start, highest step and session of the latest attempt that has left a snapshot on this node."""
+        self.reached_step = 0
         self._directory, self._ranks = directory, ranks
         self._snapshots = {each.name: each for each in snapshots_in(slots)}
 
@@ -87,7 +90,8 @@ class Resumption:
         """
         damaged: list[int] = []
         problems: list[str | None] = []
-        self.reached_step = max(self._ranks.gather(max(self.reached_step, self._staged_step())))
+        _, step, session = max(self._ranks.gather(self._trace))
+        self.reached_step = max(self._ranks.gather(max(step, self._staged_step(session))))
         while candidates := [
             each for each in self._candidates() if each.snapshot or each.step not in damaged
         ]:
@@ -105,10 +109,12 @@ class Resumption:
                         f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
                         "failed before they completed a step"
                     )
+                slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
+                if any(self._ranks.gather(bool(slot and slot.resumes))):  # the last attempt began here too
+                    self.reached_step = chosen.step
                 self._report_rollback(chosen.step)
                 self._warn(f"Resuming from {where}")
                 self._report_finished(chosen.step)
-                slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
                 return Resumed(*outcome, slot, damaged, chosen.snapshot == self._restored)
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
             if snapshot is None:
@@ -190,11 +196,12 @@ class Resumption:
                     "further only if its limit was raised. To start over, choose another directory"
                 )
 
-    def _staged_step(self) -> int:
-        """Return the highest step whose checkpoint a writer has begun but not published."""
+    def _staged_step(self, session: str) -> int:
+        """Return the highest step that ``session``, or any if it is empty, has staged but not published."""
         with suppress(OSError):
-            names = self._directory.staging_versions(limit=0) if self._ranks.rank == 0 else {}
-            return max((int(name.partition("-")[0]) for name in names), default=0)
+            if self._ranks.rank == 0:
+                names = self._directory.staging_versions(lambda name: session in name, limit=0)
+                return max((int(name.partition("-")[0]) for name in names), default=0)
         return 0
 
     def _checkpoint_steps(self) -> list[int]:

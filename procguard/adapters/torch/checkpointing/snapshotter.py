@@ -220,8 +220,7 @@ class Snapshotter:
         mirroring = Mirroring(self._memory.mirror_link, self._ranks, self._memory.nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
         not_newer = [each for each in snapshots_in(self._memory.slots) if each.step <= step]
-        # The new node holds no mirror yet. Keep the others, in case it fails too.
-        kept = mirroring.find_mirrored(not_newer, None if resumed and resumed.is_restored else mirrors)
+        kept = mirroring.find_mirrored(not_newer, mirrors)
         is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
         if not mirroring.pair(self._memory.session, kept, is_wanted=is_wanted):
             return None
@@ -651,6 +650,11 @@ class Snapshotter:
     def outlives_process(self) -> bool:
         """Whether ``procguard-run`` holds snapshots, which it writes to disk when it is interrupted."""
         return self._link is not None and bool(self._schedule.buffers)
+
+    def announce_earlier_steps(self, steps: int) -> None:
+        """Tell ``procguard-run`` that the reported progress includes ``steps`` of earlier trainings."""
+        if self._link is not None:
+            self._link.announce_earlier_steps(steps)
 
     def announce_stop(self) -> None:
         """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""

@@ -68,7 +68,7 @@ def train_until_hung(runs, *words, keepers, holder, **options):
 )
 def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper, words, has_spare):
     lost, survivor = make_keeper(), make_keeper()
-    survivor._save = lambda _: None  # leaves the mirror to the resuming ranks
+    survivor._save = lambda *_: None  # leaves the mirror to the resuming ranks
     keepers = [lost] * (2 if words == FSDP else 1) + [survivor] * 2  # prepare()'s batch needs three ranks
     mirrored = train_until_hung(runs, *words, keepers=keepers, holder=survivor)
     lose(lost)
@@ -84,13 +84,13 @@ def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_los
 ):
     keepers = [make_keeper() for _ in range(2 if words == FSDP else 4)]
     for each in keepers:
-        each._save = lambda _: None
+        each._save = lambda *_: None
     train_until_hung(runs, *words, keepers=keepers, holder=keepers[-1], snapshot_every=1)
     hang_in_first_step = ["--faults", *(f"{step}:*:hang" for step in range(1, 9))]
     for attempt in (1, 2):
         lose(keepers[0])
         keepers[0] = make_keeper()
-        keepers[0]._save = lambda _: None
+        keepers[0]._save = lambda *_: None
         for marker in runs.directory.glob("*:hang-*"):
             marker.unlink()
         runs.start(*words, *hang_in_first_step, ranks=len(keepers), keepers=keepers)
@@ -105,10 +105,46 @@ def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_los
     runs.assert_trained(12)
 
 
+def test_a_replacement_gets_its_mirror_before_the_first_step_so_that_the_other_node_may_be_lost_too(
+    runs, make_keeper
+):
+    keepers = [make_keeper(), make_keeper()]
+    keepers[1]._save = lambda *_: None
+    train_until_hung(runs, *FSDP, keepers=keepers, holder=keepers[1], snapshot_every=1)
+    hang_in_first_step = ["--faults", *(f"{step}:*:hang" for step in range(1, 9))]
+    for lost in (0, 1):
+        lose(keepers[lost])
+        keepers[lost] = make_keeper()
+        keepers[lost]._save = lambda *_: None
+        for marker in runs.directory.glob("*:hang-*"):
+            marker.unlink()
+        runs.start(*FSDP, *hang_in_first_step, keepers=keepers)
+        runs.until(lambda lost=lost: len(runs.events("hang")) == 2 * (lost + 2))
+        (step,) = until_saved(runs)
+        runs.until(lambda lost=lost, step=step: mirrored_steps(keepers[lost]) == [step])
+        runs.kill()
+        shutil.rmtree(runs.checkpoints.dir_of(step))
+    assert runs.starts() == [0, step, step]
+    assert runs.logs().count("Going back") <= 1, "the second restart has lost nothing"
+
+
+def test_the_steps_of_an_abandoned_attempt_are_not_reported_as_lost_again(runs, make_keeper):
+    lost, survivor = make_keeper(), make_keeper()
+    survivor._save = lambda *_: None
+    train_until_hung(runs, *FSDP, keepers=[lost, survivor], holder=survivor, environ=NO_MIRRORS)
+    lose(lost)
+    newest = snapshots_in(*survivor._slots.values())[0]
+    newest.write(runs.checkpoints)  # leaves a staged part
+    runs.wait(runs.start(*FSDP, "--faults=3:0:SIGKILL", ranks=1, keepers=[survivor], snapshot_every=1))
+    assert f"Going back from step {newest.step} to step 0" in runs.logs()
+    runs.run(*FSDP, ranks=1, keepers=[survivor])
+    assert runs.logs().count("Going back") == 1
+
+
 @pytest.mark.parametrize("change", ["nodes", "layout"])
 def test_a_mirror_that_does_not_fit_the_new_ranks_reaches_them_through_the_disk(runs, make_keeper, change):
     lost, survivor, spare = make_keeper(), make_keeper(), make_keeper()
-    survivor._save = lambda _: None
+    survivor._save = lambda *_: None
     mirrored = train_until_hung(runs, *FSDP, keepers=[lost, lost, survivor, survivor], holder=survivor)
     lose(lost)
     keepers = [spare, make_keeper() if change == "nodes" else spare, survivor, survivor]
