@@ -151,6 +151,14 @@ LIBRARIES: dict[str, Callable[[Setup, Any, int, int], Trainer]] = {
 }
 
 
+def _forget_state(trainer: Trainer) -> None:
+    """Change every tensor too, because a heal leaves out those that the replica already has."""
+    trainer.manager.load_state_dict({"step": 0, "batches_committed": 0})
+    moments = [each for state in trainer.optimizer.state.values() for each in state.values()]
+    for tensor in (*trainer.model.parameters(), *moments):
+        tensor.detach().zero_()
+
+
 def serve(setup: Setup, link: Link, index: int, orders: Any) -> None:
     """For each order ``(steps, falls_behind)``, train and send the times and the last loss."""
     node, rank = divmod(index, RANKS)
@@ -175,7 +183,7 @@ def serve(setup: Setup, link: Link, index: int, orders: Any) -> None:
     while True:
         steps, falls_behind = orders.recv()
         if falls_behind and node:
-            trainer.manager.load_state_dict({"step": 0, "batches_committed": 0})
+            _forget_state(trainer)
         elif falls_behind:
             time.sleep(HEAD_START_S)
         step_s, backward_s = [], []

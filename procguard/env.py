@@ -216,6 +216,8 @@ GUARD_SOCKET = Variable("PROCGUARD_GUARD_SOCKET", parse_path)
 """The socket through which ``procguard`` subcommands reach the guard (the process supervisor)."""
 HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
 """The network interfaces for state transfer between replicas, in ``NCCL_SOCKET_IFNAME`` syntax."""
+LOCAL_WORLD_SIZE = Variable("LOCAL_WORLD_SIZE", integer_parser(1))
+"""The number of this replica's ranks on this node."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 """Overrides the directory in which running guards register themselves."""
 MIRRORS = Variable("PROCGUARD_MIRRORS", parse_flag)

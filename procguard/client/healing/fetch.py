@@ -24,12 +24,14 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
+from procguard.client.healing.host_memory import HostMemory
 from procguard.client.healing.server import (
     HTTP_TOO_EARLY,
+    OMIT_QUERY,
     PATH_PREFIX,
     STEP_HEADER,
     WAIT_HEADER,
-    parse_omit_query,
+    parse_query,
 )
 from procguard.client.healing.stream import decode
 from procguard.env import HEAL_IFNAME
@@ -67,6 +69,7 @@ class CheckpointFetch:
         self._step = step
         self._timeout_s = min(timeout_s, TIMEOUT_MAX_S)
         self._tried_addresses: list[str] = []
+        self.status = 0
         self.received_bytes = 0
         self.local_address = ""
         self.transfer_time_s = 0.0
@@ -143,6 +146,7 @@ class CheckpointFetch:
         headers = {STEP_HEADER: str(self._step), WAIT_HEADER: f"{wait_s:.3f}", "Connection": "close"}
         connection.request("GET", self._path, headers=headers)
         with connection.getresponse() as response:
+            self.status = response.status
             if response.status == HTTP_TOO_EARLY:
                 raise _SourceNotReady
             if response.status != 200:
@@ -160,9 +164,12 @@ class CheckpointFetch:
                     self._report_at = now + PROGRESS_INTERVAL_S
                     self._on_progress()
 
-            began, omitted = time.monotonic(), parse_omit_query(self._path.partition("?")[2])
+            query, buffers = parse_query(self._path.partition("?")[2])
+            began, omitted = time.monotonic(), buffers if query == OMIT_QUERY else ()
             with closing(PagePrefault()) as prepare:
-                state = decode(read_into, response.length, _memory_bytes(), prepare, omitted)
+                state = decode(
+                    read_into, response.length, _memory_bytes(), prepare, omitted, HostMemory().place
+                )
             self.transfer_time_s = time.monotonic() - began
             return state
 

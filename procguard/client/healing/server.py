@@ -2,8 +2,9 @@
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
 (seconds). It is a long poll: the response is delayed until a state is published. The query ``?manifest``
-returns only the digests and sizes of the arrays, and ``?omit=<hexadecimal bit mask>`` skips arrays. Healing
-ranks use these queries to split a download and then exchange the parts (see ``sharing``). Status codes:
+returns only the checksums and sizes of the arrays, ``?digests=<hexadecimal bit mask>`` the SHA-256 digests of
+some by index, and ``?omit=<mask>`` skips arrays. Healing ranks use these queries to leave out what they have
+(see ``reuse``), and to split a download (see ``sharing``). Status codes:
 - 200: the serialized state follows.
 - 400: the request is malformed.
 - 403: the access token is unknown.
@@ -29,9 +30,9 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from socketserver import ThreadingTCPServer
 from typing import Any
 
@@ -42,7 +43,7 @@ from procguard.system.network.servers import DeadlineRequestHandler
 PATH_PREFIX = "/checkpoint/"
 STEP_HEADER = "ProcGuard-Step"
 WAIT_HEADER = "ProcGuard-Wait"
-MANIFEST_QUERY, OMIT_QUERY = "manifest", "omit="
+MANIFEST_QUERY, DIGESTS_QUERY, OMIT_QUERY = "manifest", "digests", "omit"
 HTTP_TOO_EARLY = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
@@ -66,6 +67,15 @@ class Publication:
     """None if only the manifest is available, because this rank is still fetching the arrays from a peer."""
     stall_timeout_s: float
     manifest: Callable[[], Any]
+    digests: Callable[[set[int]], dict[int, bytes]] = lambda buffers: {}
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def answer(self, query: str, buffers: set[int]) -> Encoded:
+        if query in (MANIFEST_QUERY, DIGESTS_QUERY):
+            with self._lock:  # concurrent requests would bypass the caches, and each stage a GPU array
+                return encode(self.manifest() if query == MANIFEST_QUERY else self.digests(buffers))
+        assert self.encoded is not None
+        return self.encoded.without(buffers) if buffers else self.encoded
 
 
 @dataclass(frozen=True)
@@ -74,18 +84,18 @@ class Rejection:
     reason: str
 
 
-def format_omit_query(buffers: set[int]) -> str:
-    return f"{OMIT_QUERY}{sum(1 << each for each in buffers):x}"
+def format_query(name: str, buffers: Iterable[int]) -> str:
+    return f"{name}={sum(1 << each for each in buffers):x}"
 
 
-def parse_omit_query(query: str) -> set[int]:
-    """Return the indices of the arrays to omit. Raises ``ValueError`` for an unknown query."""
+def parse_query(query: str) -> tuple[str, set[int]]:
+    """Return a query's name and the buffer indices in its mask. Raises ``ValueError`` for an unknown one."""
     if query in ("", MANIFEST_QUERY):
-        return set()
-    if not re.fullmatch(f"{OMIT_QUERY}[0-9a-f]+", query):
+        return query, set()
+    if not (found := re.fullmatch(f"({DIGESTS_QUERY}|{OMIT_QUERY})=([0-9a-f]+)", query)):
         raise ValueError(query)
-    bits = f"{int(query.removeprefix(OMIT_QUERY), 16):b}"
-    return {index for index, bit in enumerate(reversed(bits)) if bit == "1"}
+    bits = f"{int(found[2], 16):b}"
+    return found[1], {index for index, bit in enumerate(reversed(bits)) if bit == "1"}
 
 
 class CheckpointSource:
@@ -185,7 +195,7 @@ class CheckpointSource:
     ) -> Publication | Rejection:
         """Block until a request can be served or rejected. After serving it, call ``release``.
 
-        ``is_transfer`` is False for a manifest request, which is exempt from ``TRANSFER_COUNT_MAX``.
+        ``is_transfer`` is False for a manifest or digests, which are exempt from ``TRANSFER_COUNT_MAX``.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._decide(token, step, is_transfer), wait_s)
@@ -270,20 +280,18 @@ class _RequestHandler(DeadlineRequestHandler):
         except (TypeError, ValueError):
             return self._send_text_response(400, f"{STEP_HEADER} and {WAIT_HEADER} must be numbers")
         token, _, query = self.path[len(PATH_PREFIX) :].partition("?")
-        is_transfer, wait_s = query != MANIFEST_QUERY, max(0.0, min(WAIT_S_MAX, wait_s))
         try:
-            omitted = parse_omit_query(query)
+            query, buffers = parse_query(query)
         except ValueError:
             return self._send_text_response(
-                400, f"the query must be {MANIFEST_QUERY} or {OMIT_QUERY}<hexadecimal mask>"
+                400, f"the query must be {MANIFEST_QUERY}, or {DIGESTS_QUERY} or {OMIT_QUERY}=<hex mask>"
             )
+        is_transfer, wait_s = query in ("", OMIT_QUERY), max(0.0, min(WAIT_S_MAX, wait_s))
         decision = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
         if isinstance(decision, Rejection):
             return self._send_text_response(decision.status, decision.reason)
         try:
-            encoded = decision.encoded if is_transfer else encode(decision.manifest())
-            assert encoded is not None
-            self._stream(encoded.without(omitted) if omitted else encoded, decision.stall_timeout_s)
+            self._stream(decision.answer(query, buffers), decision.stall_timeout_s)
         finally:
             self.server.source.release(self.connection, is_transfer=is_transfer)
 

@@ -20,7 +20,7 @@ SHARED_BYTES_MIN = 4 << 10
 Manifest = list[tuple[str, int]]
 """The content ID and size in bytes of each array in one rank's serialized state.
 
-Arrays with the same ID are identical. Small arrays and ``bytes`` objects are never shared; their ID is empty.
+The ID of a small array, a scalar or a ``bytes`` object is empty, and it is always downloaded.
 """
 
 
@@ -34,7 +34,7 @@ def manifest_of(encoded: Encoded) -> Manifest:
     with encoded.use_cuda_stream():
         for value, length in encoded.buffers():
             name = ""
-            if length >= SHARED_BYTES_MIN and type(value) is not bytes:
+            if length >= SHARED_BYTES_MIN and getattr(value, "ndim", 0):
                 digest = state_sum(value, (), _device_sums)
                 seen[digest] += 1
                 name = f"{digest:016x}-{seen[digest]}"

@@ -83,12 +83,19 @@ ReadInto = Callable[[memoryview], None]
 """Fills the whole view from the stream, or raises."""
 Prepare = Callable[[memoryview], None]
 """A hook that is called on memory before data is read into it, for example to prefault its pages."""
+Place = Callable[[Any], tuple[Any, memoryview]]
+"""Takes a new, untouched array. Returns it or one of the same form, and the memory that fills the result."""
 Checksum = Callable[[memoryview, int], int]
 """Updates a running checksum with a chunk. All but a buffer's last chunk must be whole pages."""
 
 
 def _no_prepare(view: memoryview) -> None:
     """The ``Prepare`` function that does nothing."""
+
+
+def in_memory(empty: Any) -> tuple[Any, memoryview]:
+    """The ``Place`` function that keeps the array."""
+    return empty, _ndarray_bytes(empty) if hasattr(empty, "strides") else _tensor_bytes(empty)
 
 
 @dataclass(frozen=True)
@@ -139,7 +146,7 @@ class Encoded:
             with self.use_cuda_stream():
                 raw = buffer.raw()
             checksum = 0
-            for chunk in _chunks(raw, SEND_CHUNK_BYTES):
+            for chunk in chunks(raw, SEND_CHUNK_BYTES):
                 checksum = buffer.checksum(chunk, checksum)
                 yield chunk
             yield memoryview(_CHECKSUM.pack(checksum))
@@ -175,6 +182,7 @@ def decode(
     total_bytes_max: int,
     prepare: Prepare = _no_prepare,
     omitted: Collection[int] = (),
+    place: Place = in_memory,
 ) -> Any:
     """Read a stream of ``length_bytes`` and return its state, with tensors in host memory.
 
@@ -188,7 +196,7 @@ def decode(
             f"the state takes {length_bytes} bytes, more than the {total_bytes_max} allowed"
         )
     structure, lengths = _read_header(read_into, length_bytes)
-    decoder = _Decoder(read_into, prepare, lengths, omitted)
+    decoder = _Decoder(read_into, prepare, place, lengths, omitted)
     state = decoder.node(structure, 0)
     decoder.finish()
     return state
@@ -296,8 +304,14 @@ class _Decoder:
     """Rebuilds a state from its structure, reading the buffers from the stream in order."""
 
     def __init__(
-        self, read_into: ReadInto, prepare: Prepare, lengths: list[int], omitted: Collection[int]
+        self,
+        read_into: ReadInto,
+        prepare: Prepare,
+        place: Place,
+        lengths: list[int],
+        omitted: Collection[int],
     ) -> None:
+        self._place = place
         self._omitted = omitted
         self._read_into = read_into
         self._prepare = prepare
@@ -379,10 +393,10 @@ class _Decoder:
             dtype = numpy.dtype(dtype_name) if _NUMPY_DTYPE.fullmatch(dtype_name) else None
             if dtype is None or dtype.itemsize * _element_count(shape) != length:
                 raise _malformed(f"numpy array of dtype {dtype_name[:32]!r} in {length} bytes")
-            array = numpy.ndarray(shape, dtype, order="F" if fortran else "C")
+            array, view = self._place(numpy.ndarray(shape, dtype, order="F" if fortran else "C"))
         except (TypeError, ValueError, OverflowError, MemoryError) as error:
             raise _malformed(f"numpy array that cannot be made: {error}") from error
-        self._fill(_ndarray_bytes(array), _array_checksum, self._prepare)
+        self._fill(view, _array_checksum, self._prepare)
         self._arrays_by_index[self._buffers_read - 1] = array
         return array
 
@@ -395,8 +409,7 @@ class _Decoder:
             dtype = vars(torch).get(dtype_name) if _TORCH_DTYPE.fullmatch(dtype_name) else None
             if not isinstance(dtype, torch.dtype) or dtype.itemsize * _element_count(shape) != length:
                 raise _malformed(f"torch tensor of dtype {dtype_name[:32]!r} in {length} bytes")
-            tensor = torch.empty(shape, dtype=dtype, device="cpu")
-            view = _tensor_bytes(tensor)
+            tensor, view = self._place(torch.empty(shape, dtype=dtype, device="cpu"))
         except (TypeError, ValueError, OverflowError, MemoryError, RuntimeError) as error:
             raise _malformed(f"torch tensor that cannot be made: {error}") from error
         self._fill(view, _array_checksum, self._prepare)
@@ -454,7 +467,7 @@ def _read(read_into: ReadInto, length: int) -> bytearray:
     return target
 
 
-def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
+def chunks(view: memoryview, length: int) -> Iterator[memoryview]:
     return (view[start : start + length] for start in range(0, len(view), length))
 
 

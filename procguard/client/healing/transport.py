@@ -22,28 +22,34 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, Protocol
 
 from procguard.client.healing.fetch import CheckpointFetch
+from procguard.client.healing.reuse import digests_of, find_held
 from procguard.client.healing.server import (
     MANIFEST_QUERY,
+    OMIT_QUERY,
     PATH_PREFIX,
     CheckpointSource,
     Publication,
-    format_omit_query,
+    format_query,
 )
 from procguard.client.healing.sharing import Manifest, assign_downloads, manifest_of, validate_manifest
 from procguard.client.healing.state_tree import transform
-from procguard.client.healing.stream import Omitted, encode
+from procguard.client.healing.stream import Encoded, Omitted, encode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError, ConfigError, UsageError
 from procguard.system.network.interfaces import interface_of, local_interfaces, select_address
 from procguard.system.network.peer_ports import bind_address
 
 POLL_S = 0.25
+COMPARISON_FRACTION = 0.5
+"""How much of the timeout a rank may spend on finding the arrays that it has, while its neighbors wait."""
+UNKNOWN_QUERY_STATUSES = (400, 403)
+"""How older releases reject a query. The oldest take it for a part of the token."""
 
 _log = logging.getLogger(__name__)
 
@@ -129,7 +135,8 @@ class HTTPTransport:
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
         """Publish a state for peers that hold the token. Transfers fail after stalling for ``timeout``."""
         encoded = encode(state_dict)
-        self._publish(Publication(step, encoded, _seconds(timeout), cache(partial(manifest_of, encoded))))
+        manifest, digests = cache(partial(manifest_of, encoded)), partial(digests_of, encoded, {})
+        self._publish(Publication(step, encoded, _seconds(timeout), manifest, digests))
 
     def _publish(self, publication: Publication) -> None:
         with self._lock:
@@ -167,10 +174,17 @@ class HTTPTransport:
             )
         return state
 
-    def recv_shared(
-        self, src_rank: int, metadata: str, step: int, timeout: timedelta, neighbors: Sequence[str], own: int
+    def recv_missing(
+        self,
+        src_rank: int,
+        metadata: str,
+        step: int,
+        timeout: timedelta,
+        neighbors: Sequence[str],
+        own: int,
+        read_own: Callable[[], Encoded | None] = lambda: None,
     ) -> Any:
-        """Like ``recv_checkpoint``, but split the download among the ranks of one node.
+        """Like ``recv_checkpoint``, but download only what neither this rank nor its neighbors provide.
 
         If several ranks need the same array, one of them fetches it from the source and serves it to the
         others. This is a collective call: all of the ranks must make it, and they fail together.
@@ -178,22 +192,47 @@ class HTTPTransport:
         Args:
             neighbors: the ``metadata()`` URLs of all participating ranks, including this one.
             own: this rank's index in ``neighbors``.
+            read_own: returns this rank's current state. Arrays that the source has too are copied from it.
         """
 
+        def fetch_of(url: str) -> CheckpointFetch:
+            return CheckpointFetch(src_rank, url, step, _seconds(timeout), self.on_progress)
+
+        def request(query: str) -> Any:
+            fetch = fetch_of(f"{metadata}?{query}")
+            try:
+                return self._run(fetch)
+            except CheckpointError:
+                if fetch.status not in UNKNOWN_QUERY_STATUSES:
+                    raise
+                return None
+            finally:
+                self.on_progress()
+
+        def download(omitted: Collection[int]) -> Any:
+            url = f"{metadata}?{format_query(OMIT_QUERY, omitted)}" if omitted else metadata
+            return self.recv_checkpoint(src_rank, url, step, timeout)
+
         def get(url: str) -> Any:
-            return self._run(CheckpointFetch(src_rank, url, step, _seconds(timeout), self.on_progress))
+            return self._run(fetch_of(url))
 
         def offer(part: dict[str, Any] | None, manifest: Manifest) -> None:
             encoded = None if part is None else encode(part)
             self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest))
 
         try:
-            manifest = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            held = find_held(read_own(), request, _seconds(timeout) * COMPARISON_FRACTION)
+            if held:
+                _log.info("Reusing %.1f MB of state", sum(each.nbytes for each in held.values()) / 1e6)
+            if len(neighbors) == 1:
+                return _completed(download(held), held)
+            whole = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            manifest = [("" if index in held else name, size) for index, (name, size) in enumerate(whole)]
             offer(None, manifest)
             manifests = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
             fetcher, names = assign_downloads(manifests), [name for name, _ in manifest]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
-            state = self.recv_checkpoint(src_rank, f"{metadata}?{format_omit_query(omitted)}", step, timeout)
+            state = download({*omitted, *held})
             arrays = zip(names, encode(state).buffers(), strict=False)
             offer({name: array for name, (array, _) in arrays if fetcher.get(name) == own}, manifest)
             shared: dict[str, Any] = {}
@@ -206,7 +245,7 @@ class HTTPTransport:
             self._source.abort()  # so that the other ranks do not wait for this rank's arrays
             raise
         self.disallow_checkpoint()
-        return transform(state, lambda _, each: shared[names[each.buffer]] if type(each) is Omitted else each)
+        return _completed(state, held | {index: shared[names[index]] for index in omitted})
 
     def _run(self, fetch: CheckpointFetch) -> Any:
         with self._lock:
@@ -278,6 +317,10 @@ def healing_address(default: str) -> str:
             if address is not None and not bind_address(address) and interface_of(default, interfaces):
                 return address
     return default
+
+
+def _completed(state: Any, arrays: dict[int, Any]) -> Any:
+    return transform(state, lambda _, each: arrays[each.buffer] if type(each) is Omitted else each)
 
 
 def _seconds(timeout: timedelta) -> float:

@@ -163,6 +163,7 @@ class StepDriver:
         if not (is_first and self._formation.supports_observers and member.can_prefetch_state):
             return False
         current = Round(QuorumTerms(settings=tuple(self._required_settings)), self._options.quorum_timeout)
+        current.queued_cuda_work = QueuedWork()
         with self._phases.during(Phase.QUORUM):
             self._quorum_thread.submit(partial(self._formation.observe, current)).result()
             quorum = self._catch_up_quorum = current.quorum

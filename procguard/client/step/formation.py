@@ -10,9 +10,11 @@ import logging
 import secrets
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from procguard.client.console import recovery_level
+from procguard.client.healing.stream import Encoded, encode
 from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
@@ -369,14 +371,24 @@ class Formation:
         if plan.source is None:
             return
         source = quorum.participants[plan.source]
-        self._state.cache_peer_state(None)  # an earlier fetch is outdated, and would double the memory
+        current.state = None  # an earlier fetch is outdated, and would double the memory
+        self._state.cache_peer_state(None)
         try:
             with self._phases.during(Phase.HEAL):
                 stall = self._options.timeout * STALL_FRACTION
-                current.state = fetch_state(self._transport, quorum, plan, self._rank, stall)
+                read_own = partial(self._own_state, current, stall)
+                current.state = fetch_state(self._transport, quorum, plan, self._rank, stall, read_own)
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
             if current.error is None and not self._abort.was_aborted(quorum.quorum_id.packed):
                 self._recorder.fail(Failure.HEAL, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)
+
+    def _own_state(self, current: Round, timeout: timedelta) -> Encoded | None:
+        try:
+            with current.queued_cuda_work.wait_and_use_side_stream():
+                return encode(self._state.save(timeout.total_seconds(), current.snapshot))
+        except Exception as error:  # noqa: BLE001 - the script's setup may be incomplete
+            _log.info("Fetching the whole state, because this replica's cannot be read yet: %r", error)
+            return None

@@ -55,7 +55,7 @@ def heal(nodes, states, timeout=LONG):
         source.send_checkpoint([1], 5, state, LONG)
     with ThreadPoolExecutor(3) as threads:
         futures = [
-            threads.submit(healer.recv_shared, 0, urls[rank], 5, timeout, neighbors, rank)
+            threads.submit(healer.recv_missing, 0, urls[rank], 5, timeout, neighbors, rank)
             for rank, healer in enumerate(healers)
         ]
     return [future.exception() or future.result() for future in futures]

@@ -1,0 +1,99 @@
+"""Finds the arrays of a source's state that this rank already has, such as frozen weights.
+
+The manifest's fast checksums select the candidates, so that trained weights are not hashed. Those checksums
+can collide, so SHA-256 digests decide. This rank hashes a private copy of each candidate, which stays valid
+whatever the script does to the live array before the state is loaded.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from msgspec import msgpack
+
+from procguard.client.healing.host_memory import HostMemory
+from procguard.client.healing.server import DIGESTS_QUERY, MANIFEST_QUERY, format_query
+from procguard.client.healing.sharing import Manifest, manifest_of, validate_manifest
+from procguard.client.healing.stream import Encoded, chunks, encode_leaf
+
+STATE_BYTES_MIN = 1 << 20
+"""Sending a smaller state costs less than the additional requests."""
+BATCH_BYTES = 256 << 20
+"""How much one request makes the source hash. The answer must come before the request counts as stalled."""
+HASH_CHUNK_BYTES = 4 << 20
+HASH_THREADS = 8
+"""One core hashes more slowly than a fast network transfers."""
+
+
+def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: float) -> dict[int, Any]:
+    """Return copies of the arrays in ``own`` that the source has too, by the source's buffer index.
+
+    Args:
+        request: sends a query to the source, and returns its answer, or None if it does not know the query.
+        time_limit_s: when to stop comparing. A source keeps serving after its step only during a transfer.
+    """
+    held: dict[int, Any] = {}
+    if own is None or own.length_bytes < STATE_BYTES_MIN:
+        return held
+    deadline, memory = time.monotonic() + time_limit_s, HostMemory()
+    with ThreadPoolExecutor(1, "procguard-compare") as source, own.use_cuda_stream():
+        answer = source.submit(request, MANIFEST_QUERY)
+        arrays = {name: array for (name, _), (array, _) in zip(manifest_of(own), own.buffers(), strict=True)}
+        arrays.pop("", None)
+        for batch in _batches(validate_manifest(answer.result() or []), arrays):
+            if time.monotonic() > deadline:
+                break
+            answer = source.submit(request, format_query(DIGESTS_QUERY, batch))
+            copies = {index: _host_copy(array, memory) for index, array in batch.items()}
+            ours = {index: _digest(copy) for index, copy in copies.items()}
+            if not isinstance(theirs := answer.result(), dict):
+                break
+            held |= {index: copy for index, copy in copies.items() if theirs.get(index) == ours[index]}
+    return held
+
+
+def digests_of(encoded: Encoded, known: dict[int, bytes], wanted: set[int]) -> dict[int, bytes]:
+    """Return the digests of the ``wanted`` buffers. ``known`` caches them for other receivers."""
+    with encoded.use_cuda_stream():
+        for index, (array, _) in enumerate(encoded.buffers()):
+            if index in wanted and index not in known:
+                known[index] = _digest(array)
+    return {index: known[index] for index in wanted & known.keys()}
+
+
+def _digest(array: Any) -> bytes:
+    """Return the SHA-256 of an array's dtype and shape, followed by the SHA-256 of each of its chunks."""
+    form, content = encode_leaf(array, ())
+    assert content is not None
+    with ThreadPoolExecutor(HASH_THREADS, "procguard-hash") as pool:
+        parts = pool.map(lambda chunk: hashlib.sha256(chunk).digest(), chunks(content(), HASH_CHUNK_BYTES))
+        return hashlib.sha256(msgpack.encode(form) + b"".join(parts)).digest()
+
+
+def _batches(manifest: Manifest, arrays: dict[str, Any]) -> Iterator[dict[int, Any]]:
+    batch, batch_bytes = {}, 0
+    for index, (name, length) in enumerate(manifest):
+        if name in arrays:
+            batch[index] = arrays[name]
+            batch_bytes += length
+        if batch_bytes >= BATCH_BYTES:
+            yield batch
+            batch, batch_bytes = {}, 0
+    if batch:
+        yield batch
+
+
+def _host_copy(array: Any, memory: HostMemory) -> Any:
+    if hasattr(array, "strides"):
+        copy, target = memory.place(sys.modules["numpy"].empty_like(array, order="A"))
+    else:
+        copy, target = memory.place(sys.modules["torch"].empty(array.shape, dtype=array.dtype, device="cpu"))
+    _, content = encode_leaf(array, ())
+    assert content is not None
+    target[:] = content()
+    return copy
