@@ -46,6 +46,21 @@ from procguard.client import Heart
 with Heart(lambda name, arguments: 2 * arguments["value"], guard=f"127.0.0.1:{sys.argv[1]}", worker_id="w"):
     time.sleep(300)
 """
+FINE_TUNER = """
+import time
+import numpy as np
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager
+state = {"frozen": np.full(1 << 18, 7.0), "trained": np.zeros(1 << 18)}
+manager = Manager(RingProcessGroup(), state.update, state.copy, 1, use_async_quorum=False)
+while True:
+    manager.start_quorum()
+    manager.allreduce(np.ones(1)).wait()
+    if manager.should_commit():
+        state["trained"] += 1
+        print(f"step {manager.current_step()}", *(np.unique(each).tolist() for each in state.values()))
+    time.sleep(0.02)
+"""
 
 
 def commits(trainer):
@@ -166,3 +181,14 @@ def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     victim.expect("committed 20 ")
     victim.kill()
     assert observer.expect(r"cause (\w+)\n")[1] == expected_cause
+
+
+@pytest.mark.parametrize(("source_release", "receiver_release"), PAIRS)
+def test_a_replica_with_some_identical_arrays_heals_from_another_release(
+    source_release, receiver_release, start, lighthouse
+):
+    lighthouse("current")
+    start(source_release, "-c", FINE_TUNER, REPLICA_GROUP_ID="0").expect("step 2 ")
+    receiver = start(receiver_release, "-c", FINE_TUNER, REPLICA_GROUP_ID="1")
+    step, frozen, trained = receiver.expect(r"step (\d+) (\S+) (\S+)\n").groups()
+    assert int(step) > 2 and (frozen, trained) == ("[7.0]", f"[{step}.0]")

@@ -45,7 +45,8 @@ class HostMemory:
                     return self._spill(empty)
             except OSError as error:
                 self._has_disk = False
-                _log.warning("A heal may exceed the memory budget: %s; set TMPDIR to a local disk", error)
+                reason = str(error)  # a stored log record must not keep the state alive through a traceback
+                _log.warning("A heal may exceed the memory budget: %s; set TMPDIR to a local disk", reason)
         return in_memory(empty)
 
     def _fits(self, length: int) -> bool:

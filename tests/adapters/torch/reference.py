@@ -40,6 +40,22 @@ class Net(nn.Module):
         return x
 
 
+class TunedNet(nn.Module):
+    """Two frozen layers of 4 MiB each, between two small trained ones."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.blocks = nn.ModuleList([nn.Linear(1024, 1024).requires_grad_(False) for _ in range(2)])
+        self.stem, self.head = nn.Linear(WIDTH, 1024), nn.Linear(1024, 2)
+
+    def forward(self, x):
+        x = self.stem(x)
+        for block in self.blocks:
+            x = block(x).tanh()
+        return self.head(x) / 10
+
+
 def loss_of(model, indices):
     inputs = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))[indices]
     return (model(inputs).float() - inputs[:, :1].sin()).square().mean()
