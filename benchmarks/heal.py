@@ -4,6 +4,9 @@ The source and the receiver are separate processes. Each reports its peak memory
 before it had a state, so the ratio to the state size is 1.0 if it makes no copy. The baseline sends the same
 bytes over plain TCP into one buffer. If torchft is installed, its transport is measured too, configured as
 its Manager does. All variants take turns.
+
+In two more cases, a new replica joins a job of ``heal_rank`` whose first replica keeps training. The extra
+memory of each is its peak minus what the first replica used between steps, before the new one started.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import numpy as np
 
 from benchmarks import floors
 from benchmarks.crowd import emit
-from benchmarks.fleet import HelperProcesses
+from benchmarks.fleet import HelperProcesses, lighthouse
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.client.healing.transport import HTTPTransport
 
@@ -40,6 +43,12 @@ MEMORY_RATIO_MAX = 1.3
 """The peak memory allowed on either side, relative to the state size."""
 MIN_RATIO_TO_BASELINE, MIN_RATIO_TO_TORCHFT = 1.0, 1.1
 NUMPY, TENSORS, TORCHFT = "numpy", "tensors", "torchft"
+DENSE, LORA = JOBS = "dense", "lora"
+JOB_STATE_FRACTION = 0.375
+"""The size of a job's state relative to ``--mib``. A job also needs gradients, and time for its steps."""
+EXTRA_COPIES_MAX = 1.2
+LORA_SENT_COPIES_MAX = 0.2
+"""Both fetches together. The adapters and their optimizer state are about 5% of the state."""
 
 
 def state_of(size_bytes: int, tensors: bool = False) -> dict[str, Any]:
@@ -181,8 +190,30 @@ def heal(report: Report, size_bytes: int, rounds: int, kinds: Sequence[str]) -> 
         )
 
 
+def join_job(report: Report, size_bytes: int, kind: str) -> None:
+    """Let a replica join a running job, and report both sides' extra memory and the bytes sent."""
+    with lighthouse() as address, HelperProcesses() as helpers:
+        first = helpers.start("benchmarks.heal_rank", address, "0", kind, str(size_bytes))
+        before = first.receive()
+        second = helpers.start("benchmarks.heal_rank", address, "1", kind, str(size_bytes))
+        results = {"receiver": second.receive(), "sender": first.receive()}
+    state_bytes = before["state_bytes"]
+    note = f"{state_bytes / MEBIBYTE:.0f} MiB"
+    for side, result in results.items():
+        copies = (result["peak_bytes"] - before["steady_bytes"]) / state_bytes
+        report.cases.append(Case.of(f"extra memory, {side}, {kind}", MEMBERS, [copies], note, "copies"))
+        label = f"extra copies of the state on the {side} of a heal ({kind})"
+        report.targets.append(Target.at_most(label, EXTRA_COPIES_MAX, copies))
+    sent_bytes, longest_s = results["receiver"]["received_bytes"], max(results["sender"]["step_s"])
+    report.cases.append(Case.of(f"sent, {kind}", MEMBERS, [sent_bytes / MEBIBYTE], f"of {note}", "MiB"))
+    report.cases.append(Case.of(f"longest step of the sender, {kind}", MEMBERS, [longest_s * 1000], note))
+    if kind == LORA:
+        label = "copies of the state sent to a replica that has the frozen weights"
+        report.targets.append(Target.at_most(label, LORA_SENT_COPIES_MAX, sent_bytes / state_bytes))
+
+
 def installed_kinds() -> list[str]:
-    needs = {NUMPY: "numpy", TENSORS: "torch", TORCHFT: "torchft"}
+    needs = {NUMPY: "numpy", TENSORS: "torch", TORCHFT: "torchft", DENSE: "torch", LORA: "torch"}
     return [kind for kind, package in needs.items() if importlib.util.find_spec(package)]
 
 
@@ -197,7 +228,7 @@ def rates_gb_per_s(size_bytes: int, times_s: Sequence[float]) -> list[float]:
 @click.option(
     "--kind",
     "kinds",
-    type=click.Choice([NUMPY, TENSORS, TORCHFT]),
+    type=click.Choice([NUMPY, TENSORS, TORCHFT, *JOBS]),
     multiple=True,
     help="Kind to measure; may be repeated.  [default: all that are installed]",
 )
@@ -213,7 +244,11 @@ def main(
         fetch(kinds[0])
     else:
         report = new_report("heal")
-        heal(report, mib * MEBIBYTE, rounds, kinds or installed_kinds())
+        kinds = kinds or installed_kinds()
+        if transports := [kind for kind in kinds if kind not in JOBS]:
+            heal(report, mib * MEBIBYTE, rounds, transports)
+        for kind in [kind for kind in kinds if kind in JOBS]:
+            join_job(report, int(mib * MEBIBYTE * JOB_STATE_FRACTION), kind)
         report.show(as_json)
 
 

@@ -33,6 +33,14 @@ def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procgu
     assert "healing throughput relative to torchft" in {target["name"] for target in report["targets"]}
 
 
+@pytest.mark.chaos  # slow: both replicas import torch
+def test_a_small_job_reports_the_extra_memory_of_a_heal_and_sends_no_frozen_weights() -> None:
+    pytest.importorskip("torch")
+    report = report_of("heal", "--mib=32", "--kind=lora")
+    assert {(f"extra memory, {side}, lora", 2, "copies") for side in ("sender", "receiver")} <= cases(report)
+    assert report["targets"][-1]["met"]
+
+
 @pytest.mark.core
 def test_the_checksum_is_equal_for_identical_states_and_changes_when_one_weight_changes() -> None:
     state = state_of(1 << 20)
