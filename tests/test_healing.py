@@ -108,7 +108,7 @@ class Proxy:
         return fault(self, chunk)
 
     def cut(self, chunk: bytes) -> None:
-        for end in self._open:
+        for end in self._open[-2:]:  # the earlier connections compared the states, and have ended
             end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
             end.shutdown(socket.SHUT_RD)  # wakes a blocked reader
             end.close()
@@ -380,3 +380,15 @@ def test_unserializable_state_raises_on_the_source_and_blocks_no_peer(
     assert [outcomes[name].committed for name in "bc"] == [False, False]
     assert job.step("b", "c") == {"b": Outcome(True, 1.0, None), "c": Outcome(True, 1.0, 0)}
     assert job.are_at_step(6, "b", "c")
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_replica_that_has_the_weights_downloads_them_only_if_it_cannot_read_its_own(
+    make_job: Callable[..., Replicas], is_readable: bool
+) -> None:
+    job = make_job({"use_async_quorum": False}, a=5, b=0)
+    job.weights["b"] += 5
+    if not is_readable:
+        del job.weights["b"]
+    assert all(each.committed for each in job.step("a", "b").values()) and job.are_at_step(6, "a", "b")
+    assert (job.proxies["a"].passed_bytes < STATE_BYTES) == is_readable
