@@ -34,7 +34,7 @@ def manifest_of(encoded: Encoded) -> Manifest:
     with encoded.use_cuda_stream():
         for value, length in encoded.buffers():
             name = ""
-            if length >= SHARED_BYTES_MIN and getattr(value, "ndim", 0):
+            if length >= SHARED_BYTES_MIN and getattr(value, "ndim", 0) > 0:
                 digest = state_sum(value, (), _device_sums)
                 seen[digest] += 1
                 name = f"{digest:016x}-{seen[digest]}"
