@@ -196,12 +196,15 @@ THREAD_EXIT_SYSCALL = {"x86_64": 60, "aarch64": 93}
 @pytest.mark.skipif(
     platform.machine() not in THREAD_EXIT_SYSCALL, reason="no system call number for this machine"
 )
-def test_process_whose_main_thread_has_exited_counts_as_running_while_another_thread_runs() -> None:
+def test_process_whose_main_thread_has_exited_counts_as_running_while_another_thread_runs(tmp_path) -> None:
+    # The main thread waits, because ``process`` reads the environment, which disappears with that thread.
+    os.mkfifo(gate := tmp_path / "gate")
     script = (
         "import threading, time, ctypes; threading.Thread(target=time.sleep, args=[1000]).start(); "
-        f"ctypes.CDLL(None).syscall({THREAD_EXIT_SYSCALL[platform.machine()]}, 0)"
+        f"open({str(gate)!r}).read(); ctypes.CDLL(None).syscall({THREAD_EXIT_SYSCALL[platform.machine()]}, 0)"
     )
     with process(python(script)) as child:
+        gate.write_text("")
         pidfd = pidfd_open(child.pid)
         stat = until(lambda: zombie(child.pid), "the main thread exits")
         assert stat.threads > 1
