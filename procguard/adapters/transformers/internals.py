@@ -188,8 +188,11 @@ class BaseTrainer(Trainer):
         with staged(
             self.manager, self._loader, checkpoint_path, all_ranks=self._writer.all_ranks
         ) as directory:
-            with replaced(self.__dict__, {"_staging_dir": str(directory.parent)}):
+            self._staging_dir = str(directory.parent)
+            try:
                 super()._save_checkpoint(model, trial)
+            finally:
+                self._staging_dir = None
             self._held.save(directory, self._replica.rank)
             # Restore the best checkpoint's path, which Trainer may have pointed at the staging directory.
             self.state.best_model_checkpoint = best

@@ -381,12 +381,15 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
-        with replaced(self.__dict__, {"_is_nested": True}):
+        self._is_nested = True
+        try:
             while left := len(self._remaining_batches):
                 # Call self.training_step, so that a subclass's override also runs for these batches.
                 losses.append(self.training_step(model, self._remaining_batches[0], num_items_in_batch))
                 if len(self._remaining_batches) != left - 1:
                     raise UsageError(BAD_OVERRIDE_ERROR)
+        finally:
+            self._is_nested = False
         if not self._has_fixed_batch:
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
