@@ -26,7 +26,7 @@ from procguard.errors import LighthouseError
 from procguard.lighthouse.lease import find_lighthouse
 from procguard.snapshots.storage.locations import locate
 from procguard.system.text import format_duration, join_names, printable, table, truncate
-from procguard.wire.rendezvous_messages import RunEnd
+from procguard.wire.rendezvous_messages import RoundReason, RunEnd
 from procguard.wire.snapshot_messages import (
     JobView,
     MemberState,
@@ -46,6 +46,8 @@ WATCH_INTERVAL_S = 1.0
 
 _COLUMNS = ("REPLICA", "STATE", "FOR", "HEARTBEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
 _RIGHT_ALIGNED_COLUMNS = (2, 3, 4)
+_NODE_COLUMNS = ("NODE", "STATE", "FOR", "HEARTBEAT", "INCARNATION", "PROCESS")
+"""A launcher's heartbeats carry no step or phase."""
 _STATES_BY_URGENCY = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING_PREFIX = "  Waiting: "
 _HEALTH_PREFIX = "  Health: "
@@ -137,7 +139,7 @@ def _job_lines(job: JobView) -> Iterator[str]:
         yield from _quorum_lines(job)
     yield ""
     rows = [row for member in job.members for row in _member_rows(member)]
-    yield from table([_COLUMNS, *rows], _RIGHT_ALIGNED_COLUMNS)
+    yield from _node_table(rows) if job.run else table([_COLUMNS, *rows], _RIGHT_ALIGNED_COLUMNS)
     for member in job.members:
         if member.stop_reason:
             yield f"  {member.replica_id} will stop after its next step ({member.stop_reason})"
@@ -149,7 +151,13 @@ def _job_lines(job: JobView) -> Iterator[str]:
     if job.notices:
         yield ""
         yield "  Recent notifications"
-        yield from table([_notice_row(notice) for notice in job.notices])
+        yield from table([_notice_row(notice, has_step=not job.run) for notice in job.notices])
+
+
+def _node_table(rows: list[tuple[str, ...]]) -> Iterable[str]:
+    step, phase = _COLUMNS.index("STEP"), _COLUMNS.index("PHASE")
+    cells = [(*row[:step], *row[phase + 1 :]) for row in rows]
+    return table([_NODE_COLUMNS, *cells], [column for column in _RIGHT_ALIGNED_COLUMNS if column < step])
 
 
 def _run_lines(run: RunView) -> Iterator[str]:
@@ -163,7 +171,9 @@ def _run_lines(run: RunView) -> Iterator[str]:
         yield f"  Canceled: {status.called_off}"
     if status.restart_count:
         yield f"  Restarts: {status.restart_count}"
-    if status.waiting.have:
+    if status.waiting.have and status.waiting.reason is RoundReason.GOES_ON:
+        yield f"  Waiting as spares: {pluralize(status.waiting.have, 'node')}"
+    elif status.waiting.have:
         reason = status.waiting.reason.name.lower().replace("_", " ")
         yield f"  Waiting for a round: {status.waiting.have} ({reason})"
     if status.end is not RunEnd.OPEN:
@@ -205,13 +215,13 @@ def _rank_cells(rank: RankView, incarnation: str) -> tuple[str, ...]:
     return format_duration(rank.beat_age_s), str(rank.step), rank.phase.name.lower(), incarnation, process
 
 
-def _notice_row(view: NoticeView) -> tuple[str, ...]:
+def _notice_row(view: NoticeView, *, has_step: bool) -> tuple[str, ...]:
     notice = view.notice
     return (
         f"{format_duration(view.age_s)} ago",
         notice.replica_id,
         str(notice.incarnation),
-        f"step {notice.step}",
+        *([f"step {notice.step}"] if has_step else []),
         str(notice.cause),
     )
 

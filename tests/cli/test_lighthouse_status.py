@@ -381,5 +381,18 @@ def test_an_elastic_job_is_shown_with_its_rendezvous_round_and_restarts_instead_
         "Job rdzv/job: 1 of 3 nodes alive\n  Round 3: b, a\n  Canceled: b is gone: left\n  Restarts: 2\n"
         in text
     )
-    assert "  Waiting for a round: 1 (goes on)\n" in text
+    assert "  Waiting as spares: 1 node\n" in text
     assert "uorum" not in text
+
+
+def test_the_nodes_of_a_rendezvous_are_shown_without_steps_or_phases() -> None:
+    waiting = RoundWaiting(RoundReason.TOO_FEW_NODES, 1, 2, ())
+    status = RunStatus(7, 0, RoundId(7, 3), "", 0, RunEnd.OPEN, "", waiting)
+    job = JOB._replace(job_id="rdzv/job", quorum=None, run=RunView(status, ("b", "a")))
+    text = as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
+    assert ["NODE", "STATE", "FOR", "HEARTBEAT", "INCARNATION", "PROCESS"] in map(
+        str.split, text.splitlines()
+    )
+    phases = {rank.phase.name.lower() for member in job.members for rank in member.ranks}
+    assert job.notices and phases and not {"step", *phases} & set(text.split())
+    assert "  Waiting for a round: 1 (too few nodes)\n" in text
