@@ -26,14 +26,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from procguard.env import Address, parse_address
-from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
+from procguard.errors import LighthouseUnreachable, ProcGuardError, RendezvousClosed, UsageError
 from procguard.lighthouse.node_list import RENEWALS_REMEMBERED
 from procguard.lighthouse.outcome.record import has_succeeded
 from procguard.system.deadlines import SuspensionDetector
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest, Presence
-from procguard.wire.outcome_messages import OutcomeView
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.rendezvous_messages import RunEnd
 
 RENEW_S, VALID_S, LAPSED_S = 1.0, 6.0, 10.0
 """The interval between records, how long the holder relies on one, and when others may contend."""
@@ -159,6 +160,10 @@ class Hosting:
         self._needs_start = self._has_read = self._has_seen_holder = self._is_shared = False
         self._may_join = settings.fixed_address is not None
         """Whether the user or a new record has shown that ``address`` is that of this launcher's job."""
+        self._run_outcome: OutcomeView | None = None
+        """How this launcher's rendezvous has ended, in a job without replicas."""
+        self._has_seen_running = False
+        """Whether the lease has shown the job before its end. If not, its outcome is an earlier launch's."""
         self._record: LeaseRecord | None = None
         self._writing: LeaseRecord | None = None
         self._valid_until: float | None = None
@@ -225,12 +230,24 @@ class Hosting:
             return False
         return answer.lease_number > record.number + RECORDS_MISSING_MAX
 
+    def _missed_outcome(self) -> OutcomeView | None:
+        """Return the outcome that another launcher has recorded for this launcher's rendezvous."""
+        record = self._record
+        if record is None or not (self._settings.job_prefix and self.has_joined and self._has_seen_running):
+            return None
+        return record.outcome if self._is_ours(record) and record.holder != self.token else None
+
     # --- events
 
     def directory_named(self, directory: str) -> None:
         """Record the checkpoint directory that this node's workers use."""
         if not self._directory or not (self._has_seen_holder or self._accessed_at is not None):
             self._directory = directory
+
+    def run_ended(self, end: RunEnd, now: float) -> None:
+        """Record the end of the rendezvous, which the lighthouse may forget before this launcher asks."""
+        outcome = JobOutcome.FINISHED if end is RunEnd.SUCCEEDED else JobOutcome.FAILED
+        self._run_outcome, self._access_at = OutcomeView(outcome, is_final=True), now
 
     def leave(self, presence: Presence, now: float) -> None:
         """Leave the job. A holder keeps the lease until ``release``."""
@@ -284,6 +301,7 @@ class Hosting:
             is_newer, written = record.number > before.number, None
             record = replace(before, number=record.number, is_released=False) if is_newer else before
         self._record, self._is_shared = record, self._is_shared or record.is_shared
+        self._has_seen_running |= self._is_ours(record) and not record.is_released and record.outcome is None
         has_advanced = before is not None and (before.number, before.holder) != (record.number, record.holder)
         if has_advanced or before is None:
             self._seen_at = now
@@ -406,7 +424,8 @@ class Hosting:
         if not self.has_joined:
             # Node-local directories would give each node its own lighthouse.
             is_split = settings.node_count > 1 and not self._is_shared
-            if settings.fixed_address is None and (answer.outcome is not None or is_split or record is None):
+            outcome = answer.outcome or (record.outcome if record and settings.job_prefix else None)
+            if settings.fixed_address is None and (outcome is not None or is_split or record is None):
                 return
             self.has_joined, self.job = True, self.job or (record.job if record else "")
         if self.rank is not None and answer.rank != self.rank:
@@ -444,11 +463,20 @@ class Hosting:
             self._holder_answered_at += gap_s
             self._other_holder_heard_at += gap_s
             self._waiting_since += gap_s
+        self._check_missed_outcome(now)
         effects = [*self._start(now), *self._ask(now), *self._access(now)]
         self._check_waiting(now)
         effects += map(Log, self._logs)
         self._logs.clear()
         return effects
+
+    def _check_missed_outcome(self, now: float) -> None:
+        """End a launcher whose rendezvous has ended without it, once no lighthouse can report that."""
+        record, outcome = self._record, self._missed_outcome()
+        if record and outcome and (record.is_released or now - self._seen_at >= LAPSED_S):
+            succeeded = outcome.outcome is JobOutcome.FINISHED
+            text = f"the job has {'succeeded' if succeeded else 'failed'} without this node"
+            self.is_serving, self.error = False, self.error or RendezvousClosed(text, succeeded=succeeded)
 
     def _start(self, now: float) -> Iterator[Effect]:
         record, valid_until = self._record, self._valid_until
@@ -520,7 +548,7 @@ class Hosting:
 
     def _should_contend(self, now: float) -> bool:
         record, settings = self._record, self._settings
-        if not self._has_read or self._presence is not Presence.PRESENT:
+        if not self._has_read or self._presence is not Presence.PRESENT or self._missed_outcome():
             return False
         is_newcomer = settings.fixed_address is None and not self.has_joined
         if not (self.is_serving or is_newcomer):
@@ -559,7 +587,7 @@ class Hosting:
             self.job or (last.job if continues else f"run-{settings.token[:12]}"),
             max(self._epoch, last.epoch + margin if continues else 0),
             is_shared=self._is_shared,
-            outcome=self.outcome or (last.outcome if keeps_success else None),
+            outcome=self.outcome or self._run_outcome or (last.outcome if keeps_success else None),
         )
 
     def _check_waiting(self, now: float) -> None:

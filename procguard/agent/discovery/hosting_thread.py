@@ -48,6 +48,7 @@ from procguard.wire.codec import try_decode
 from procguard.wire.node_list_messages import NodeListAnswer, Presence
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.protocol import Message
+from procguard.wire.rendezvous_messages import RunEnd
 
 _log = logging.getLogger(__name__)
 
@@ -175,6 +176,9 @@ class HostingThread:
         """Raise the error that keeps this launcher from being part of the job, if there is one."""
         if self.state.error is not None:
             raise self.state.error
+
+    def run_ended(self, end: RunEnd) -> None:
+        self._post(partial(self.state.run_ended, end))
 
     def close(self, presence: Presence = Presence.LEAVING, linger_s: float = 0.0) -> None:
         """Leave the job, stop this node's lighthouse after ``linger_s``, and release the lease."""

@@ -138,6 +138,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         stack.callback(rendezvous.leave)
         if hosting is not None:
             hosting.on_error, hosting.on_stop_request = rendezvous.expel, link.job_stopping.set
+            rendezvous.on_run_ended = hosting.run_ended
         try:
             yield rendezvous
         except LighthouseUnreachable:

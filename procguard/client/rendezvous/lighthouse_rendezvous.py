@@ -112,6 +112,8 @@ class LighthouseRendezvous:
         self.name = options.name
         self.address, self.limits, self.connect = options.address, options.limits, connect
         self.worker_environment = worker_environment
+        self.on_run_ended: Callable[[RunEnd], None] = lambda end: None
+        """Called when this node leaves a run that has ended for all nodes."""
         self._options = options
         self._lighthouse_label = lighthouse_label
         self._become_member = become_member
@@ -313,6 +315,8 @@ class LighthouseRendezvous:
                 return
             self._has_left = True
             self._changed.notify_all()
+        if self.has_run_ended:
+            self.on_run_ended(self._session.end)
         self._membership.leave(0, LeaveReason.FAILED if has_failed else LeaveReason.UNSTATED)
         self._session_thread.close()
         if self._port is not None:
@@ -320,6 +324,8 @@ class LighthouseRendezvous:
 
     def expel(self, error: Exception) -> None:
         """Cancel this node's round from any thread, and make ``join`` raise ``error``."""
+        if self._has_left:
+            return
         self._error = error
         self._on_evicted(self._membership.incarnation, Cause(CauseKind.LEFT, text=clipped(str(error))))
 
@@ -355,7 +361,12 @@ class LighthouseRendezvous:
             return
         _log.warning("Rejoining the job: %s", self._session.cancel_reason)
         self._membership.leave(step=0)
-        self._membership = self._become_member(self._observer)
+        try:
+            self._membership = self._become_member(self._observer)
+        except LighthouseUnreachable:
+            if self._error is None:
+                raise
+            raise self._error from None  # it explains why the lighthouse is gone
         with self._changed:
             self._session.rejoined(self._membership.token, self._membership.incarnation)
         if self._has_left:  # another thread called leave() during the rejoin

@@ -21,11 +21,12 @@ from procguard.agent.discovery.hosting import (
     StartLighthouse,
 )
 from procguard.env import Address
-from procguard.errors import LighthouseUnreachable, UsageError
+from procguard.errors import LighthouseUnreachable, RendezvousClosed, UsageError
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, Presence
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.rendezvous_messages import RunEnd
 
 TICK_S, EPOCH = 0.125, 1000
 HOME, OWN, THIRD = Address("home", 29510), Address("own", 29510), Address("third", 29510)
@@ -171,6 +172,63 @@ def test_a_spare_succeeds_a_holder_that_has_exited_unless_the_job_has_ended(outc
     launcher.record, launcher.answers = replace(RECORD, number=13, is_released=True, outcome=outcome), {}
     launcher.run(3.0)
     assert (launcher.has_contended, launcher.state.has_job_exited(launcher.now)) == (contends, not contends)
+
+
+# --- the end of a job without replicas
+
+WITHOUT_REPLICAS = {"job_prefix": "rdzv/", "node_count": 0}
+
+
+def running_node(role):
+    if role == "host":
+        launcher = Launcher(None, {HOME: OWN_ANSWER}, rank=0, hosts_fixed_address=True, **WITHOUT_REPLICAS)
+        return launcher.run(2.0)
+    if role == "fixed rank":
+        return follower(**WITHOUT_REPLICAS)
+    answers = {HOME: ANSWER._replace(rank=None, grant=None)}
+    launcher = Launcher(RECORD, answers, fixed_address=None, rank=None, **WITHOUT_REPLICAS)
+    return launcher.run(2.0, is_renewed=True)
+
+
+@pytest.mark.parametrize(
+    ("end", "outcome"), [(RunEnd.SUCCEEDED, JobOutcome.FINISHED), (RunEnd.FAILED, JobOutcome.FAILED)]
+)
+def test_the_lease_records_the_end_of_a_rendezvous_that_the_lighthouse_has_forgotten(end, outcome):
+    launcher = running_node("host")
+    launcher.state.run_ended(end, launcher.now)
+    assert launcher.run(TICK_S).record.outcome.outcome is outcome
+    assert launcher.run(3.0).state.release().record.outcome.outcome is outcome
+    assert launcher.state.error is None
+
+
+@pytest.mark.parametrize("role", ["host", "fixed rank", "any rank"])
+@pytest.mark.parametrize("is_released", [True, False])
+@pytest.mark.parametrize("outcome", [JobOutcome.FINISHED, JobOutcome.FAILED])
+def test_a_node_that_thaws_after_its_job_has_ended_gets_the_result_and_does_not_take_over(
+    role, is_released, outcome
+):
+    launcher = running_node(role)
+    last = replace(MOVED, number=50, is_released=is_released, outcome=OutcomeView(outcome, is_final=True))
+    launcher.record, launcher.answers, launcher.now = last, {}, 100.0
+    error = launcher.run(1.0 if is_released else LAPSED_S + 1).state.error
+    assert isinstance(error, RendezvousClosed) and error.succeeded is (outcome is JobOutcome.FINISHED)
+    assert launcher.run(30.0).record == last and not launcher.state.is_serving
+
+
+@pytest.mark.parametrize("role", ["fixed rank", "any rank"])
+def test_a_node_takes_over_from_a_host_that_has_left_a_running_rendezvous(role):
+    launcher = running_node(role)
+    launcher.record, launcher.answers = replace(RECORD, number=50, is_released=True), {}
+    assert launcher.run(3.0).state.is_holder and launcher.state.error is None
+
+
+@pytest.mark.parametrize("fixed_address", [None, HOME])
+def test_a_new_launch_does_not_get_the_result_of_a_job_whose_host_is_still_exiting(fixed_address):
+    ended = replace(RECORD, outcome=FINISHED)
+    launcher = Launcher(ended, {HOME: ANSWER}, fixed_address=fixed_address, **WITHOUT_REPLICAS)
+    launcher.run(2.0, is_renewed=True)
+    launcher.record, launcher.answers = replace(ended, number=50, is_released=True), {}
+    assert launcher.run(3.0).state.is_holder and launcher.state.error is None
 
 
 # --- holding

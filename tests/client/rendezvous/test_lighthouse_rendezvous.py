@@ -24,7 +24,7 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.system.proc import process_name
-from procguard.wire.rendezvous_messages import RunLimits, StoreOperation
+from procguard.wire.rendezvous_messages import RunEnd, RunLimits, StoreOperation
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY, Subprocess
 from tests.harness.waiting import DEADLINE_S
@@ -179,3 +179,18 @@ def test_connect_raises_for_a_placeholder_run_id_a_malformed_address_or_a_closed
     port = reserve_ports()
     with pytest.raises(LighthouseUnreachable, match="nothing is listening on port"):
         node(f"127.0.0.1:{port}", "run", connect_timeout_s=0.2)
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_a_node_that_leaves_reports_the_end_of_its_run_only_if_it_has_ended(
+    address: str, has_ended: bool
+) -> None:
+    local_node, ends = node(address, f"ended-{has_ended}", RunLimits(1, 1, 0.0, None)), []
+    local_node.on_run_ended = ends.append
+    local_node.join()
+    if has_ended:
+        local_node.finished()
+        assert local_node.all_finished(DEADLINE_S)
+        local_node.close("all workers succeeded")
+    local_node.leave()
+    assert ends == [RunEnd.SUCCEEDED] * has_ended
