@@ -82,7 +82,7 @@ class Recorder:
         self._final: LaunchRecord | None = None
         self._awaits_writer = False
         self._page = self._name = ""
-        self._serial = 0
+        self._serial, self._written_at = 0, self._origin
         self._previous_step: int | None = None
         self._earlier: dict[str, LaunchRecord | None] = {}
         self._stop_following, self._stop_writing = threading.Event(), threading.Event()
@@ -277,6 +277,10 @@ class Recorder:
             self._find_launch(storage)
         if not self._name:
             return
+        if writes and not self._follower and time.monotonic() - self._written_at > 2 * WRITE_S:
+            # While this node was frozen, another writer may have recorded the end of the launch.
+            stored = store.read_launch(storage, self._name)
+            writes = stored is None or stored.outcome is None or stored.serial <= self._serial
         page = store.page_name(storage) if is_last else ""
         if writes:
             with self._lock:
@@ -285,7 +289,7 @@ class Recorder:
                 record = deepcopy(own)
             record.serial, record.updated_at, record.outcome = self._serial + 1, self._now(), self._outcome
             store.write_launch(storage, self._name, record)
-            self._serial += 1
+            self._serial, self._written_at = self._serial + 1, time.monotonic()
             if self._serial == 1:
                 store.prune(storage)
             # Earlier launches are read in advance, because a preempted job has little time to exit.

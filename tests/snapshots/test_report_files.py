@@ -55,6 +55,28 @@ def test_a_returning_spare_blames_the_node_that_it_replaces(tmp_path):
     assert [each.hosts for each in returning.incidents()] == [("b",), ("c",), ("a",)]
 
 
+def test_a_writer_that_thaws_after_the_launch_has_ended_keeps_the_final_record(tmp_path, monkeypatch):
+    storage, thawed = storage_at(tmp_path), threading.Event()
+
+    def directory_of_frozen_node():
+        if store.launch_names(storage):
+            thawed.wait()
+        return str(tmp_path)
+
+    frozen = Recorder(directory_of_frozen_node, lambda: True)
+    frozen.started(0, ["a"])
+    frozen.stepped(10)
+    until(lambda: store.launch_names(storage), "the first write")
+    (name,) = store.launch_names(storage)
+    final = store.read_launch(storage, name)
+    final.serial, final.step, final.outcome = final.serial + 1, 25, "finished"
+    store.write_launch(storage, name, final)
+    monkeypatch.setattr(recorders, "WRITE_S", 0.0)
+    thawed.set()
+    assert frozen.finish("finished", awaits_writer=True).report
+    assert store.read_launch(storage, name) == final
+
+
 def printed(*arguments):
     return CliRunner().invoke(report, [*map(str, arguments)], catch_exceptions=False).output
 
