@@ -149,7 +149,7 @@ class Reporter:
         self._pid = os.getpid()
         self._unsent_step: int | None = None
         if self.channel.has_agent:
-            atexit.register(self._send_unsent_step)
+            atexit.register(self.send_unsent_step)
             with suppress(OSError, ValueError):  # stderr is closed
                 faulthandler.register(STACK_SIGNAL, file=sys.__stderr__ or 2, all_threads=True, chain=False)
 
@@ -166,12 +166,10 @@ class Reporter:
             manager.phases.record_progress()
         if self.is_done:
             self.is_done, self._sent_at = False, {}
-        fields = {"step": int(step)} if step is not None else {"progress": 1} if arm_agent_timeout else {}
-        is_sent = self.send(INTERVAL_S, **fields)
         if step is not None:
-            self._unsent_step = None if is_sent else int(step)
-            if not is_sent:
-                self.start_thread()
+            self.send_step(int(step))
+        else:
+            self.send(INTERVAL_S, **({"progress": 1} if arm_agent_timeout else {}))
         if self._has_guard:
             _heartbeat().keep_alive(allow_first=arm_guard_timeout)
 
@@ -214,7 +212,14 @@ class Reporter:
                 self.last_sent_state, self._sent_at[kind] = None, -inf
         return True
 
-    def _send_unsent_step(self) -> None:
+    def send_step(self, step: int) -> None:
+        """Send a completed step, or keep it for ``send_unsent_step`` if the rate limit applies."""
+        is_sent = self.send(INTERVAL_S, step=step)
+        self._unsent_step = None if is_sent else step
+        if not is_sent:
+            self.start_thread()
+
+    def send_unsent_step(self) -> None:
         """The rate limit must not hide the last step before a pause or an exit."""
         step = self._unsent_step
         if step is not None and self.channel.has_agent and self._pid == os.getpid():
@@ -229,7 +234,7 @@ class Reporter:
     def tick(self) -> None:
         """Poll the state and report it. Reporting every change as it happens would be too expensive."""
         has_progressed, self.has_progressed = self.has_progressed, False
-        self._send_unsent_step()
+        self.send_unsent_step()
         self.send_state_if_changed()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:
             self.send(REPEAT_S, is_state=True)
@@ -289,7 +294,7 @@ class ManagerProgress:
         return _reporter(os.getpid()).pause(why, self)
 
     def step(self, number: int) -> None:
-        self._reporter.send(INTERVAL_S, step=number)
+        self._reporter.send_step(number)
 
     def enter(self, phase: Phase) -> None:
         """Record the Manager's new phase.
@@ -304,6 +309,7 @@ class ManagerProgress:
 
     def close(self) -> None:
         """Unregister the Manager. If it was the last, hang detection pauses until the next report."""
+        self._reporter.send_unsent_step()  # after ``is_done``, a step would arm the agent's timeout again
         self._reporter.managers.discard(self._key)
         self._reporter.is_done = not self._reporter.managers
         self._reporter.send(is_state=True, is_done=self._reporter.is_done)

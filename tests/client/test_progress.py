@@ -302,3 +302,16 @@ def test_the_agent_fails_a_script_that_hangs_after_calling_report_progress(tmp_p
     )
     assert ran.returncode == 1
     assert "hung" in ran.stderr
+
+
+@pytest.mark.parametrize("closes", [False, True], ids=["tick", "shutdown"])
+def test_the_rate_limit_does_not_hide_a_managers_last_step(agent, monkeypatch, closes):
+    monkeypatch.setattr(progress, "INTERVAL_S", 3600.0)
+    manager = progress.ManagerProgress(phases=None)
+    for step in (1, 2, 3):
+        manager.step(step)
+    manager.close() if closes else tick()
+    tick()
+    reports = agent()
+    assert [each.step for each in reports if each.step] == [1, 3]
+    assert reports[-1].is_done == closes
