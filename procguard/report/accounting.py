@@ -423,10 +423,21 @@ def _origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> None:
         origin = Origin("failure", event.hosts, event.text)
     else:
         origin = Origin("departure", event.hosts, f"left ({event.text})")
-    if (incident := _incident_at(record, event.replica, noted_at)) is not None:
+    incident = _incident_at(record, event.replica, noted_at)
+    if incident is not None and event.cause is EventCause.UNSEEN:
+        _blame_lost_node(record, incident, origin)
+    elif incident is not None:
         _attribute(record, incident, origin)
     elif (member := record.members.get(event.replica)) is not None:
         member.origin = member.origin or origin
+
+
+def _blame_lost_node(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
+    """Replace a failure of workers that had only lost their peer."""
+    _retract_failure(record, incident.hosts)
+    _count_failure(record, origin.hosts)
+    blamed = replace(incident, hosts=origin.hosts, cause=origin.cause, root_cause="")
+    _update(record, lambda each: each is incident, lambda _: blamed)
 
 
 def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None:

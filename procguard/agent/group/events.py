@@ -13,7 +13,7 @@ from procguard.agent.spec import Diagnosis, ProcessFailure
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, root_cause
 from procguard.errors import ReplicaGroupLost
-from procguard.report.console.events import Diagnosed, Interrupted, Raised, Started, Stepped
+from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import Line, counted, event_line, on_hosts, predicate
 from procguard.system.proc import process_name
@@ -30,6 +30,12 @@ class EventReporter:
         self._is_interrupted = False
         self._exit_summary = ""
         """The diagnosis that would add nothing to the last failure's exit status."""
+        self._unreported: dict[str, str] = {}
+        """The host of each node of the attempt that no event has named, by node name."""
+        self._failure: Interrupted | None = None
+        """The attempt's interruption, unless nodes may have left on request."""
+        self._cancellation: RoundCanceled | None = None
+        self._has_cause = self._has_lost_node = False
 
     def poll(self) -> None:
         for fields in self._hook.take_errors():
@@ -41,7 +47,12 @@ class EventReporter:
         self._console.add(None if step is None else Stepped(step, idle_s))
 
     def starting(self) -> None:
-        round_, self._is_interrupted = self._state.round, False
+        round_ = self._state.round
+        if not self._state.was_spare:  # a spare has missed the attempts in between
+            for name in sorted(self._unreported.keys() - {node.name for node in round_.nodes}):
+                self._report_loss(name, f"{name} was lost: it did not rejoin the job")
+        self._is_interrupted, self._unreported = False, self._hosts()
+        self._failure = self._cancellation = None
         hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
         self._console.add(
@@ -65,11 +76,14 @@ class EventReporter:
         with self._hangs as detector:
             idle_s = detector.overdue_s
         self._interrupt(Interrupted(text, None, hosts, is_hang=True, details=details, undetected_s=idle_s))
+        self._note_culprits(culprits)
 
     def canceled(self, event: RoundCanceled) -> None:
         """Report that another node has ended the attempt."""
         host, kind = self._hosts().get(event.node), event.kind
         why = event.why.replace(event.node, host) if host else event.why
+        if not self._is_interrupted:
+            self._unreported.pop(event.node, None)
         self._interrupt(
             Interrupted(
                 f"the launcher on {host} stopped" if host and kind is CancelKind.NODE_LEFT else why,
@@ -80,6 +94,14 @@ class EventReporter:
                 was_terminated=kind is CancelKind.WORKER_TERMINATED,
             )
         )
+
+    def note_cancellation(self, event: RoundCanceled) -> None:
+        """Call this for every cancellation, because this node's workers may have failed before it."""
+        self._cancellation = event
+        if event.kind is CancelKind.NODE_LOST:
+            self._report_loss(event.node, event.why)
+        else:  # if that node does not rejoin, it has left or its workers have failed
+            self._unreported.pop(event.node, None)
 
     def failed(self) -> None:
         """Report the first failure among this node's workers, which have all exited."""
@@ -95,8 +117,12 @@ class EventReporter:
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
         if self._console.errors.has_printed(first.message):  # which replaces the list of all failures
             log_lines(_crash_lines(failures))
+        if self._cancellation is not None:
+            self.note_cancellation(self._cancellation)
 
     def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
+        if self._has_lost_node and not diagnosis.culprits:  # it describes only the effects of the loss
+            return
         if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
             is_known = diagnosis.summary == self._exit_summary
             self._console.add(Diagnosed("" if is_known else diagnosis.summary, diagnosis.hosts))
@@ -109,7 +135,23 @@ class EventReporter:
         if not self._is_interrupted:
             self.poll()
             self._is_interrupted, self._exit_summary = True, ""
-            self._console.add(event._replace(step=self._hangs.last_step))
+            event = event._replace(step=self._hangs.last_step)
+            self._failure = event if event.is_failure and not event.was_terminated else None
+            self._has_cause, self._has_lost_node = not (event.awaits_diagnosis or event.is_hang), False
+            self._console.add(event)
+
+    def _note_culprits(self, ranks: Sequence[int]) -> None:
+        """A node that does not rejoin after its own failure is not a further failure."""
+        self._has_cause |= bool(ranks)
+        for name in [name for name in self._unreported if {*ranks} & {*self._state.round.ranks_on(name)}]:
+            del self._unreported[name]
+
+    def _report_loss(self, name: str, why: str) -> None:
+        if self._failure is None or name not in self._unreported:
+            return
+        host = self._unreported.pop(name)
+        self._console.add(Lost(why.replace(name, host), self._failure.step, host, not self._has_cause))
+        self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
 
     def _hosts(self) -> dict[str, str]:
         """Return the host of each node by its name, which is a ``process_name`` in ProcGuard's rendezvous."""

@@ -334,6 +334,7 @@ class GroupLoop:
             case machine.RoundCanceled():
                 self._save_mirrors(event)
                 self._step(event)
+                self._monitor.reporter.note_cancellation(event)
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, machine.Event):

@@ -49,6 +49,19 @@ class Interrupted(NamedTuple):
     was_terminated: bool = False
 
 
+class Lost(NamedTuple):
+    """A node is lost, which the attempt's ``Interrupted`` did not state.
+
+    Attributes:
+        is_cause: Whether the loss explains that interruption. Otherwise, it is a further failure.
+    """
+
+    text: str
+    step: int | None
+    host: str
+    is_cause: bool
+
+
 class Diagnosed(NamedTuple):
     """The root cause of the last failed attempt. ``text`` is empty if the exit status is all there is."""
 
@@ -65,7 +78,7 @@ class Raised(NamedTuple):
     log: str = ""
 
 
-GroupEvent = Started | Stepped | Interrupted | Diagnosed | Raised
+GroupEvent = Started | Stepped | Interrupted | Lost | Diagnosed | Raised
 
 
 class Topic(Enum):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Literal
 
 from procguard.exit_codes import DONE
-from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
+from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
 from procguard.report.journal import described
@@ -71,7 +71,8 @@ class LaunchConsole:
         if self._relay:
             if isinstance(event, Raised):
                 self.errors.add(event)
-            if event is not None and not isinstance(event, Stepped):
+            # With replicas, the lighthouse reports the steps and the lost nodes.
+            if event is not None and not isinstance(event, (Stepped, Lost)):
                 self._relay(event)
             return
         if self.recorder is not None:
@@ -150,5 +151,10 @@ def _record(recorder: Recorder, event: GroupEvent | None) -> None:
             cause = EventCause.RANK_TERMINATED if event.was_terminated else EventCause.OTHER
             ending = described(kind, "", event.hosts, event.text)
             recorder.ended(ending._replace(seconds=event.undetected_s, cause=cause))
+        case Lost() if event.is_cause:
+            origin = described(EventKind.FAILURE_ORIGIN, "", [event.host], event.text)
+            recorder.ended(origin._replace(cause=EventCause.UNSEEN))
+        case Lost():
+            recorder.ended(described(EventKind.FAILURE, "", [event.host], event.text))
         case Diagnosed() if event.text:
             recorder.explain("", event.text, culprits=event.hosts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started, Stepped
+from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import Errors, Line, event_line
 from procguard.system.text import format_duration, join_names
 
@@ -38,7 +38,7 @@ class WorkerLines:
         self._pending, self._action, self._print_at = None, "", inf
         if failure is None:
             return [event_line(None, action)] if action else []
-        self._owes_cause = failure.awaits_diagnosis
+        self._owes_cause |= failure.awaits_diagnosis
         return [event_line(failure.step, self._errors.shorten(failure.text), action, details=failure.details)]
 
     def discard_last_failure(self) -> None:
@@ -56,28 +56,20 @@ class WorkerLines:
                 yield from self._errors.add(event)
             case Interrupted():
                 yield from self.flush()
-                self._pending, self._is_running = event, False
+                self._pending, self._is_running, self._owes_cause = event, False, False
                 self._unreported_hosts -= {*event.hosts}
                 self._print_at = now if event.is_hang else now + DIAGNOSIS_WAIT_S
                 if event.step is not None:
                     self._setback = self._setback or (event.step, lost_s)
+            case Lost():
+                if event.is_cause:  # a diagnosis that names a culprit is still worth a line
+                    self._pending, self._owes_cause = None, True
+                yield from self.flush()
+                self._pending = Interrupted(event.text, event.step, [event.host])
+                self._unreported_hosts.discard(event.host)
+                self._print_at = now + DIAGNOSIS_WAIT_S
             case Started():
-                if event.was_spare:
-                    self._restarts, self._setback, self._unreported_hosts = None, None, set()
-                if self._restarts is not None and event.restarts > self._restarts:
-                    self._action = f"Starting restart {event.restarts}"
-                    if event.max_restarts is not None:
-                        self._action += f" of {event.max_restarts}"
-                elif self._restarts is not None:
-                    self._action = "Restarting all workers (not counted toward --max-restarts)"
-                # The workers can fail on a lost node before the agent learns of the loss.
-                if gone := sorted(self._unreported_hosts - {*event.hosts}):
-                    self._action += f" without {join_names(gone)}"
-                self._restarts, self._is_running, self._unreported_hosts = (
-                    event.restarts,
-                    True,
-                    {*event.hosts},
-                )
+                self._start(event)
             case Diagnosed() if self._pending and self._pending.awaits_diagnosis:
                 text = event.text or self._pending.text
                 self._pending = self._pending._replace(text=text, awaits_diagnosis=False)
@@ -89,3 +81,17 @@ class WorkerLines:
                 cost_s, self._setback = max(0.0, lost_s - self._setback[1]), None
                 self._errors.forget()
                 yield event_line(event.step, f"training has caught up after {format_duration(cost_s)}")
+
+    def _start(self, event: Started) -> None:
+        if event.was_spare:
+            self._restarts, self._setback, self._unreported_hosts = None, None, set()
+        if self._restarts is not None and event.restarts > self._restarts:
+            self._action = f"Starting restart {event.restarts}"
+            if event.max_restarts is not None:
+                self._action += f" of {event.max_restarts}"
+        elif self._restarts is not None:
+            self._action = "Restarting all workers (not counted toward --max-restarts)"
+        # Several nodes can leave together, and only the first one interrupts the attempt.
+        if gone := sorted(self._unreported_hosts - {*event.hosts}):
+            self._action += f" without {join_names(gone)}"
+        self._restarts, self._is_running, self._unreported_hosts = event.restarts, True, {*event.hosts}
