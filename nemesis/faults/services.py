@@ -1,4 +1,4 @@
-"""Faults that terminate the lighthouse, which must be replaced."""
+"""Faults that signal the lighthouse. If it exits, it must be replaced."""
 
 from __future__ import annotations
 
@@ -18,8 +18,14 @@ def lighthouse(job: Job) -> None:
 
 @fault()
 def lighthouse_term(job: Job) -> None:
-    """SIGTERM the lighthouse, as ``kill PID`` does."""
-    _terminate_lighthouse(job, signal.SIGTERM)
+    """SIGTERM the lighthouse. One that a launcher has started must keep serving, as in a preemption."""
+    if job.layout.separate:
+        _terminate_lighthouse(job, signal.SIGTERM)
+        return
+    signaled = _signal_lighthouse(job, signal.SIGTERM)
+    job.recover()
+    job.wait(job.status, "the lighthouse to answer")
+    job.check(job.cluster.lighthouse() == signaled, "the launcher's lighthouse exited on SIGTERM")
 
 
 @fault(restarts=1)
@@ -29,10 +35,15 @@ def lighthouse_and_rank(job: Job) -> None:
     _terminate_lighthouse(job, signal.SIGKILL)
 
 
-def _terminate_lighthouse(job: Job, number: int) -> None:
-    if not (old := job.cluster.lighthouse()):
+def _signal_lighthouse(job: Job, number: int) -> set[int]:
+    if not (found := job.cluster.lighthouse()):
         raise Abandoned("no lighthouse process was found")
-    processes.send(number, old)
+    processes.send(number, found)
+    return found
+
+
+def _terminate_lighthouse(job: Job, number: int) -> None:
+    old = _signal_lighthouse(job, number)
     if job.layout.separate:
         job.cluster.start_lighthouse()
     job.wait(lambda: job.cluster.lighthouse() - old, "the lighthouse to be replaced", poll_s=0.5)
