@@ -93,10 +93,10 @@ class ObservedJob(ABC):
         """Wait until ``condition`` holds. Fails early if the job has ended."""
         began = time.monotonic()
         while True:
-            is_running = self.launchers()
+            has_ended = not self.launchers() and not processes.find()  # the end may be the condition
             if condition():
                 return
-            if not is_running and not processes.find():
+            if has_ended:
                 raise Abandoned(f"the job ended while waiting for {what}")
             if (waited := time.monotonic() - began) > self.plan.settings.timeout_s:
                 raise Abandoned(f"waited {waited:.0f} s for {what}")
