@@ -28,7 +28,7 @@ def render(template: str, reports: Mapping[str, Json | None], range_word: str = 
     def replace(match: re.Match[str]) -> str:
         benchmark, *selector = match[1].split("; ")
         if benchmark == "goals":
-            return _goals(measured, selector)
+            return _goals(measured, selector, commit)
         if benchmark == "commit":
             return commit
         report = reports[benchmark]
@@ -77,16 +77,21 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
+def _mark(report: Json, commit: str) -> str:
+    return "" if report["commit"] == commit else " †"
+
+
 def _origin(report: Json, commit: str) -> str:
     commands = " and ".join(f"`{command}`" for command in report["commands"])
-    text = f"Source: {commands}{'' if report['commit'] == commit else ' †'}."
+    text = f"Source: {commands}{_mark(report, commit)}."
     if report.get("busy"):
         text += f" The machine was not idle: {report['busy']}."
     return text
 
 
-def _goals(reports: Sequence[Json], featured: Sequence[str]) -> str:
-    targets = [(report["benchmark"], target) for report in reports for target in report["targets"]]
+def _goals(reports: Sequence[Json], featured: Sequence[str], commit: str) -> str:
+    labeled = [(f"`{report['benchmark']}`{_mark(report, commit)}", report) for report in reports]
+    targets = [(label, target) for label, report in labeled for target in report["targets"]]
     if unknown := set(featured) - {target["name"] for _, target in targets}:
         raise LookupError(f"no report has the targets {sorted(unknown)}; update the template")
     met = [(name, target) for name, target in targets if target["met"]]
@@ -110,7 +115,7 @@ def _goal_row(benchmark: str, target: Json) -> str:
         # Rounding must not make a narrow miss look equal to its limit.
         measured = f"**{target['measured'] if measured == limit else measured}, missed**"
     sign = {"at most": "≤", "at least": "≥"}[target["bound"]]
-    return f"| `{benchmark}` | {name[0].upper()}{name[1:]} {sign} {limit} | {measured} |"
+    return f"| {benchmark} | {name[0].upper()}{name[1:]} {sign} {limit} | {measured} |"
 
 
 def _table(report: Json) -> str:
