@@ -368,7 +368,7 @@ def pause_mid_transfer(job: TrainerJob, mark: Path) -> tuple[list[Trainer], Trai
     job.until(
         lambda: all(trainer.events_of("pause_armed") for trainer in trainers), "all have armed the pause"
     )
-    joiner = job.start("joiner", **BALLAST)
+    joiner = job.start("joiner", **BALLAST, BALLAST_VALUE="1")  # a heal does not send an equal array
     job.until(
         lambda: any(trainer.events_of("transfer_paused") for trainer in trainers),
         "one has paused its transfer",

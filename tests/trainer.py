@@ -55,8 +55,11 @@ class Trainer:
             stop_signals=os.environ.get("STOP_SIGNALS", "").split(),
             stop_scope="job" if os.environ.get("STOP_SCOPE") == "job" else "group",
         )
-        self.ballast = np.zeros(int(os.environ.get("BALLAST_BYTES", "0")), np.uint8)
-        self.manager.register_state_dict_fn("ballast", lambda ballast: None, lambda: self.ballast)
+        size, value = (int(os.environ.get(name, "0")) for name in ("BALLAST_BYTES", "BALLAST_VALUE"))
+        self.ballast = np.full(size, value, np.uint8)
+        self.manager.register_state_dict_fn(
+            "ballast", lambda ballast: np.copyto(self.ballast, ballast), lambda: self.ballast
+        )
         self.manager.on_failure(on_failure)
         self.manager.on_divergence(lambda divergence: emit("diverged", text=str(divergence)))
         self.leaves = False
