@@ -13,7 +13,7 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: digits # the job's lighthouse has no keys, so only the job's own pods may connect
+  name: digits # Gloo and NCCL authenticate nothing, so only the job's own pods may connect
 spec:
   podSelector:
     matchLabels:
