@@ -19,6 +19,7 @@ from benchmarks.loss_curve_rank import (
     STEPS_DOWN,
     STEPS_PER_TURN,
     Run,
+    restart_replica,
     train_alone,
     train_ddp,
     train_replica,
@@ -74,7 +75,7 @@ def train(alone: Run, steady: Run, failing: Run) -> None:
             forked.start(train_replica, failing, index)
         for number in range(len(failing.kills)):
             if forked.wait((failing.directory / f"restart-{number + 1}").exists):
-                forked.start(train_replica, failing, number % REPLICAS)
+                forked.start(restart_replica, failing, number % REPLICAS)
         forked.wait()
 
 

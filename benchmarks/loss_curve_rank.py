@@ -7,7 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -21,6 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import prepare
+from procguard.errors import JobFinished
 
 REPLICAS, MICRO_BATCHES, BATCH_SIZE = 3, 6, 4
 GLOBAL_BATCH_SIZE = MICRO_BATCHES * BATCH_SIZE
@@ -183,6 +184,11 @@ def train_replica(run: Run, replica: int, turns: Barrier | None = None) -> None:
                 (run.directory / f"restart-{count(run, 'killed')}").touch()
                 time.sleep(SLOW_STEP_S)
     manager.shutdown()
+
+
+def restart_replica(run: Run, replica: int) -> None:
+    with suppress(JobFinished):  # the report counts this as a kill without a rejoin
+        train_replica(run, replica)
 
 
 def count(run: Run, event: str) -> int:

@@ -135,7 +135,8 @@ class RightMembers:
 
     It has at least ``min_replicas`` members, more than half of the live members that requested one recently,
     and no ended incarnation. A live member of the previous quorum is either included or notified of its
-    exclusion. Members that are leaving or quarantined do not count.
+    exclusion. Members that are leaving or quarantined do not count. A reply that only rejects replicas
+    because their job has ended needs no minimum size, since it starts no step.
 
     This applies to new decisions (at the end of a batch or turn), not to repeated replies.
     """
@@ -154,7 +155,7 @@ class RightMembers:
         now: float,
     ) -> None:
         report = self._findings.report
-        if len(members) < job.min_replicas:
+        if len(members) < job.min_replicas and not self._is_rejection(job, members):
             report("right-members", f"{len(members)} replicas, though min_replicas is {job.min_replicas}")
         for replica_id, incarnation in members:
             member = job.members.get(replica_id)
@@ -182,6 +183,10 @@ class RightMembers:
             reached = [slot for slot in member.slots.values() if slot.listener_peer]
             if not all(slot.token in notified for slot in reached):
                 report("right-members", f"{replica_id} {incarnation} was excluded, but not notified")
+
+    def _is_rejection(self, job: Job, members: tuple[MemberId, ...]) -> bool:
+        answers = [job.members[name].answer for name, _ in members if name in job.members]
+        return any(answer.directive.is_late for answer in answers if answer and answer.directive)
 
     def _shrinks(self, job: Job, members: tuple[MemberId, ...]) -> bool:
         """Return whether the quorum is shrink-only, in which case only previous members count."""

@@ -182,17 +182,10 @@ class Launches:
         """Decide whether a quorum may form now. Unless the result is ``Waiting``, the caller must form it."""
         members = [job.members[each.replica_id] for each in participants]
         launch = self._launch_for(job, members)
-        step, reached = max([each.step for each in participants]), launch.current_record().step
-        if launch.has_trained and launch is job.launch:
-            # Detecting a rollback requires the highest step that the job has reached. Heartbeats report a
-            # lower step once a script reloads a checkpoint, so also consult the job's recorded progress.
-            reached = max(reached, job.health.progress.step)
-        is_retry = step == reached - 1 and any(map(launch.is_holder, members))
-        if launch.record.is_final and step < reached:
-            is_retry |= any(each in launch.synced_at_finish and launch.is_holder(each) for each in members)
-        continues = is_retry or any(each.round > 1 and each.step >= reached for each in participants)
-        if not continues and launch.record.is_final:
-            if any(member.provenance or member.health.report for member in members):
+        step, reached = max([each.step for each in participants]), _reached_step(job, launch)
+        is_retry = _is_retry(launch, members, step, reached)
+        if _are_late(job, launch, participants):
+            if _obey_rejection(members):
                 return self._reject_late(job, launch, members, now)
             # These replicas arrived after the job ended, but they run an older version of ProcGuard that
             # would ignore a rejection and train anyway. Track their training as a new launch.
@@ -201,6 +194,17 @@ class Launches:
         if lost and (waiting := self._wait_for_newer_state(job, launch, members, step, now)):
             return waiting
         return self._start(job, launch, members, step, lost)
+
+    def reject_too_few(self, job: Job, participants: Sequence[Participant]) -> QuorumStart | None:
+        """Reject replicas that are too few for a quorum if their job has ended, because no peer will come.
+
+        Return None if they must keep waiting, as the first replicas of a new run do.
+        """
+        members = [job.members[each.replica_id] for each in participants]
+        launch = self._launch_for(job, members)
+        if not _are_late(job, launch, participants) or not _obey_rejection(members):
+            return None
+        return None if all(map(_is_ambiguous_arrival, members)) else self._rejection(job, launch, members)
 
     def _launch_for(self, job: Job, members: Sequence[Member]) -> Launch[Member]:
         """Return the launch of the most advanced member, preferring launches that have not ended."""
@@ -224,10 +228,13 @@ class Launches:
     def _reject_late(
         self, job: Job, launch: Launch[Member], members: Sequence[Member], now: float
     ) -> QuorumStart | Waiting:
-        record = launch.record
         if all(map(_is_ambiguous_arrival, members)) and _may_wait(launch, members, self._join_timeout_s, now):
-            missing = tuple([each.group for each in record.finishers][:MISSING_NAMED_MAX])
+            missing = tuple([each.group for each in launch.record.finishers][:MISSING_NAMED_MAX])
             return Waiting(Reason.MEMBERS_MISSING, len(members), len(members) + 1, missing)
+        return self._rejection(job, launch, members)
+
+    def _rejection(self, job: Job, launch: Launch[Member], members: Sequence[Member]) -> QuorumStart:
+        record = launch.record
         launch.waiting_since = inf
         text = f"{'finished' if record.finishers else 'was stopped'} at step {record.step}"
         names = ", ".join([member.replica_id for member in members[:NAMES_SHOWN_MAX]])
@@ -311,6 +318,40 @@ def _is_phase_behind(launch: Launch[Member], last: Departure) -> bool:
     return not launch.has_finished_previous_phase(last.group, last.attempt) and any(
         launch.has_finished_previous_phase(*each) for each in attempts
     )
+
+
+def _reached_step(job: Job, launch: Launch[Member]) -> int:
+    """Return the highest step that the launch has reached.
+
+    Heartbeats report a lower step once a script reloads a checkpoint, so the recorded progress counts too.
+    """
+    step = launch.current_record().step
+    return max(step, job.health.progress.step) if launch.has_trained and launch is job.launch else step
+
+
+def _is_retry(launch: Launch[Member], members: Sequence[Member], step: int, reached: int) -> bool:
+    """Return whether members at ``step`` are only completing steps that a peer has already committed."""
+    if step == reached - 1 and any(map(launch.is_holder, members)):
+        return True
+    return (
+        launch.record.is_final
+        and step < reached
+        and any(each in launch.synced_at_finish and launch.is_holder(each) for each in members)
+    )
+
+
+def _are_late(job: Job, launch: Launch[Member], participants: Sequence[Participant]) -> bool:
+    """Return whether the launch has ended, and none of the participants is still training in it."""
+    if not launch.current_record().is_final:
+        return False
+    members = [job.members[each.replica_id] for each in participants]
+    step, reached = max([each.step for each in participants]), _reached_step(job, launch)
+    continues = any(each.round > 1 and each.step >= reached for each in participants)
+    return not (continues or _is_retry(launch, members, step, reached))
+
+
+def _obey_rejection(members: Sequence[Member]) -> bool:
+    return any(member.provenance or member.health.report for member in members)
 
 
 def _is_ambiguous_arrival(member: Member) -> bool:

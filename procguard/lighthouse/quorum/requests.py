@@ -43,6 +43,7 @@ from procguard.wire.messages import (
     QuorumFormed,
     QuorumId,
     QuorumRequest,
+    Reason,
     Settings,
     StopScope,
 )
@@ -229,7 +230,7 @@ class QuorumRequests:
                 self._timers.stop(Timer.REQUEST, member)
             self._set_waiting(job, None, now)
         elif not isinstance(outcome, Formed):
-            self._set_waiting(job, outcome, now)
+            self._wait_or_reject(job, outcome, live, now)
         elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
             start = self._members.launches.admit_quorum(job, admitted, now)
             if isinstance(start, Waiting):
@@ -241,6 +242,15 @@ class QuorumRequests:
             self.decide(job, now)
         else:
             self._set_waiting(job, admitted if isinstance(admitted, Waiting) else None, now)
+
+    def _wait_or_reject(self, job: Job, waiting: Waiting, live: Sequence[Member], now: float) -> None:
+        """Let the members wait for a quorum, unless the peers that they lack have finished the job."""
+        if waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
+            participants = tuple([member.request for member in live if member.request])
+            if rejection := self._members.launches.reject_too_few(job, participants):
+                self._form(job, Formed(participants, ()), rejection, now)
+                return
+        self._set_waiting(job, waiting, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
         """Tell each quarantined (unhealthy) replica either to run a test step on its own or to exit."""

@@ -155,6 +155,49 @@ def test_without_a_launch_id_a_replica_that_returns_after_the_job_has_finished_w
     assert job.answer("b").directive.is_late is not second_run
 
 
+def job_that_needs_two_replicas(launch):
+    """Return a job in which replica c crashed at step 40, and replicas a and b have reached step 100."""
+    job = LaunchScenario(min_replicas=2)
+    job.start("a", "b", "c", launch=launch)
+    job.train("a", "b", "c", until=40)
+    job.kill("c")
+    job.train("a", "b", start=40, until=100)
+    return job
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_late_replica_is_rejected_without_waiting_for_the_minimum_number_of_replicas(launch):
+    job = job_that_needs_two_replicas(launch)
+    job.finish("a")
+    job.finish("b")
+    job.start("c", launch=launch, attempt=1)
+    directive = job.request("c", step=90).directive
+    assert (directive.is_late, directive.lost_step) == (True, 100)
+
+
+def test_a_replica_that_is_waiting_to_join_is_rejected_when_the_last_of_its_peers_finishes():
+    job = job_that_needs_two_replicas("first")
+    job.start("c", attempt=1)
+    job.finish("a")
+    assert job.request("c", step=90) is None, "b may still need c for another step"
+    job.finish("b")
+    job.advance(1.0)
+    assert job.answer("c").directive.is_late
+
+
+@pytest.mark.parametrize(("first", "second"), [("first", "second"), ("", "")])
+def test_the_first_replica_of_a_second_run_waits_for_the_minimum_number_of_replicas(first, second):
+    job = job_that_needs_two_replicas(first)
+    job.finish("a")
+    job.finish("b")
+    job.start("c", launch=second)
+    job.request_quorum("c", ttl_s=4 * JOIN_TIMEOUT_S)
+    job.advance(2 * JOIN_TIMEOUT_S)
+    assert job.answer("c") is None
+    job.start("a", launch=second)
+    job.train("a", until=5)
+
+
 def test_a_rollback_reports_the_lost_steps_and_their_cause():
     job = job_without_b()
     job.kill("a")
