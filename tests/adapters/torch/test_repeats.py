@@ -55,6 +55,14 @@ def test_a_large_error_is_blamed_on_its_replica_and_never_applied(job, replicas,
     assert results[0]["repeats"] == {"8": 1 if replicas > 1 else 2}
 
 
+@pytest.mark.parametrize(("ranks", "mode"), [(1, "plain"), pytest.param(2, "fsdp", marks=slow)])
+def test_an_error_whose_norm_overflows_is_blamed_on_its_replica_and_never_applied(job, ranks, mode):
+    options = {"check_outliers": None, "checkpoint_dir": "checkpoints", "factor": 1e200}
+    results, logs = run(job, 2, ranks, mode=mode, faults=[8], **options)
+    assert_state(results, reference(STEPS))
+    assert [log.count(f"{BLAME} in step 8") for log in logs] == [0, 1]
+
+
 @slow
 @pytest.mark.parametrize(
     ("replicas", "ranks", "workers", "audit_every"), [(1, 1, 0, None), (2, 1, 1, 5), (2, 2, 0, 3)]
@@ -185,6 +193,39 @@ def test_an_error_whose_norm_overflows_is_not_taken_for_a_grad_scalers_overflow(
     finally:
         manager.shutdown()
     assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
+
+
+@pytest.mark.parametrize("max_norm", [None, 10.0])
+def test_an_error_whose_norm_overflows_is_not_taken_for_repaired_gradients(tmp_path, max_norm):
+    """Its gradients are finite without any repair, and clipping by an infinite norm turns them into zeros."""
+    data, factors = torch.utils.data.DataLoader(torch.ones(9, 2)), {7: 1e25}
+    manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)
+    initial = model.bias.item()
+    try:
+        for step in manager.steps(9):
+            optimizer.zero_grad()
+            (model(loader.take()) * factors.pop(step, 1)).backward()
+            if max_norm:
+                torch.nn.utils.clip_grad_norm_(model.parameters(), max_norm)
+            optimizer.step()
+    finally:
+        manager.shutdown()
+    assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
+
+
+def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytorch(tmp_path):
+    data = torch.utils.data.DataLoader(torch.ones(9, 2))
+    manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)
+    initial = model.bias.item()
+    try:
+        for step in manager.steps(9):
+            optimizer.zero_grad()
+            (model(loader.take()) * (float("inf") if step == 7 else 1)).backward()
+            torch.nn.utils.clip_grad_value_(model.parameters(), 5.0)
+            optimizer.step()
+    finally:
+        manager.shutdown()
+    assert model.bias.item() == pytest.approx(initial - 13e-6, abs=5e-7)
 
 
 @pytest.mark.parametrize(

@@ -354,8 +354,8 @@ class GradientChecker:
 
     def _read_norms(self) -> Norms | None:
         norms = self._loop.models.norms()
-        # Without a GradScaler, the check for non-finite gradients has already handled an infinite norm.
-        if self._loop.has_scaler and inf in norms and self._has_finite_gradients():
+        # The check for non-finite gradients lets an infinite norm pass if the gradients end up finite.
+        if inf in norms and self._has_finite_gradients():
             norms = [min(each, OVERFLOWED_NORM) for each in norms]
         return norms if norms and isfinite(sum(norms)) else None
 
