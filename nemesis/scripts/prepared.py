@@ -42,7 +42,8 @@ class Trainer:
         if worker.plan.layout.fsdp:
             self._shard()
         adamw, scheduler = problem.optimize(self.module)
-        self.ballast = torch.ones(BALLAST_BYTES if Feature.BALLAST in self.features else 1, dtype=torch.uint8)
+        ballast_bytes = BALLAST_BYTES if Feature.BALLAST in self.features else 1
+        self.ballast = torch.zeros(ballast_bytes, dtype=torch.uint8)
         loader = torch.utils.data.DataLoader(
             Samples(worker, inputs, targets),
             problem.BATCH,
@@ -121,6 +122,8 @@ class Trainer:
         worker.inject_ordered_fault("vote", manager.current_step())
         if not self.optimizer.step():
             return False
+        if not self.ballast[0]:
+            self.ballast.fill_(1)  # a heal would not send a ballast that the restarted replica has too
         details = {"members": manager.num_participants(), "weights": worker.weights(self.module)}
         worker.log("commit", manager.current_step(), began=began, corrupted=corrupted, **details)
         return True
