@@ -1,7 +1,7 @@
 """Fills a Markdown template with measurements. Pure.
 
-``{{commit}}`` becomes the commit of the page, which is that of the newest report.
-``{{benchmark}}`` becomes the command of a report, with a mark if the report is from another commit.
+``{{commit}}`` becomes the commit of the page, at which most of the reports were measured.
+``{{benchmark}}`` becomes the command of a report, and its commit if that is not the page's.
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
 ``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
 ``{{benchmark; *}}`` becomes a table of all cases.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from operator import itemgetter
+from statistics import mode
 from typing import Any
 
 Json = Mapping[str, Any]
@@ -23,7 +23,7 @@ def render(template: str, reports: Mapping[str, Json | None], range_word: str = 
     """Replace all placeholders. ``reports`` has None for a benchmark that has not been run."""
 
     measured = [report for report in reports.values() if report]
-    commit: str = max(measured, key=itemgetter("date"))["commit"]
+    commit: str = mode(report["commit"] for report in measured)
 
     def replace(match: re.Match[str]) -> str:
         benchmark, *selector = match[1].split("; ")
@@ -77,20 +77,20 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
-def _mark(report: Json, commit: str) -> str:
-    return "" if report["commit"] == commit else " †"
+def _other_commit(report: Json, commit: str) -> str:
+    return "" if report["commit"] == commit else f" (at commit {report['commit']})"
 
 
 def _origin(report: Json, commit: str) -> str:
     commands = " and ".join(f"`{command}`" for command in report["commands"])
-    text = f"Source: {commands}{_mark(report, commit)}."
+    text = f"Source: {commands}{_other_commit(report, commit)}."
     if report.get("busy"):
         text += f" The machine was not idle: {report['busy']}."
     return text
 
 
 def _goals(reports: Sequence[Json], featured: Sequence[str], commit: str) -> str:
-    labeled = [(f"`{report['benchmark']}`{_mark(report, commit)}", report) for report in reports]
+    labeled = [(f"`{report['benchmark']}`{_other_commit(report, commit)}", report) for report in reports]
     targets = [(label, target) for label, report in labeled for target in report["targets"]]
     if unknown := set(featured) - {target["name"] for _, target in targets}:
         raise LookupError(f"no report has the targets {sorted(unknown)}; update the template")

@@ -61,10 +61,10 @@ def test_a_placeholder_renders_the_selected_result_and_raises_if_it_is_ambiguous
             render(invalid, REPORTS)
 
 
-def test_the_page_has_the_commit_of_the_newest_report_and_marks_reports_from_other_commits() -> None:
-    newer = REPORTS["quorum"] | {"commands": ["heal"], "date": "2026-12-21T08:00:00+00:00", "commit": "def5"}
-    text = render("{{commit}} {{quorum}} {{heal}}", REPORTS | {"heal": newer})
-    assert text == "def5 Source: `python -m benchmarks.quorum` †. Source: `heal`."
+def test_the_page_has_the_commit_of_most_reports_and_names_that_of_each_other_report() -> None:
+    other = REPORTS["quorum"] | {"commands": ["heal"], "commit": "def5"}
+    text = render("{{commit}} {{quorum}} {{heal}}", REPORTS | {"heal": other, "step": other})
+    assert text == "def5 Source: `python -m benchmarks.quorum` (at commit abc1234). Source: `heal`."
 
 
 def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names() -> None:
