@@ -22,7 +22,14 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.storage.locations import locate
-from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
+from tests.snapshots.conftest import (  # noqa: F401  # fixtures
+    azure_url,
+    azurite_process,
+    minio_process,
+    place,
+    server,
+    url,
+)
 
 WEIGHT = np.arange(5 * 6 * 4, dtype=np.float32).reshape(5, 6, 4)
 WHOLE = [np.s_[0:5, 0:6, 0:4]]

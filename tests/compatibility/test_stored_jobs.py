@@ -15,7 +15,14 @@ from procguard.snapshots.format import format_of
 from procguard.snapshots.storage.locations import locate, storage_at
 from tests.compatibility.release import HERE, RECORDS
 from tests.harness.job import PROCGUARD_RUN
-from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
+from tests.snapshots.conftest import (  # noqa: F401  # fixtures
+    azure_url,
+    azurite_process,
+    minio_process,
+    place,
+    server,
+    url,
+)
 
 pytestmark = pytest.mark.parametrize("release", [path.parent.name for path in RECORDS.glob("*/jobs.tar.xz")])
 
