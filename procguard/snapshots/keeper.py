@@ -94,7 +94,9 @@ class SnapshotKeeper:
         self._announced = threading.Event()
         self._connections: set[socket.socket] = set()
         self._closing = threading.Event()
-        self._writer: threading.Thread | None = None
+        self._writers: list[threading.Thread] = []
+        """The threads that may still read the slots, including those whose write was canceled."""
+        self._final_writer: threading.Thread | None = None
         self._progress_at = 0.0
         self._report = DIRECTORY_REPORT.read(os.environ)
         self._stack = ExitStack()
@@ -169,27 +171,32 @@ class SnapshotKeeper:
         """
         with self._lock:
             self._lost.update(lost)
-            if self._saving is None and self._writer is None:
+            if self._saving is None:
                 canceled = self._saving = threading.Event()
-                start_thread("procguard-writer", self._save, canceled, bool(lost))
+                self._start_writer(self._save, canceled, bool(lost))
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the slots."""
         self._closing.set()
         self._record_progress()
-        writer = self._begin_writing()
-        while writer.is_alive() and time.monotonic() - self._progress_at < STALL_S:
-            writer.join(POLL_S)
-        if writer.is_alive():
+        final_writer = self._begin_writing()
+        for writer in self._writers:
+            while writer.is_alive() and time.monotonic() - self._progress_at < STALL_S:
+                writer.join(POLL_S)
+        if final_writer.is_alive():
             _log.error("Abandoning the last checkpoint: the disk made no progress for %.0f s", STALL_S)
-        else:
+        elif not any(writer.is_alive() for writer in self._writers):
+            self._close_slots()
+        with suppress(OSError):
+            self._stack.close()
+
+    def _close_slots(self) -> None:
+        with self._lock:
             while self._slots:
                 for slot in self._slots.popitem()[1]:
                     slot.close()
             while self._mirrors:
                 self._mirrors.popitem()[1].close()
-        with suppress(OSError):
-            self._stack.close()
 
     def _accept(self, server: socket.socket) -> None:
         with suppress(OSError):
@@ -244,7 +251,7 @@ class SnapshotKeeper:
                     snapshots[0].step,
                     path,
                 )
-                start_thread("procguard-writer", self._free, path)
+                self._start_writer(self._free, path)
 
     def _free(self, path: Location) -> None:
         directory = CheckpointDirectory(path)
@@ -266,11 +273,18 @@ class SnapshotKeeper:
             except OSError as error:
                 _log.warning("Cannot report the checkpoint directory in %s: %s", report, error)
 
+    def _start_writer(self, write: Callable[..., None], *arguments: object) -> None:
+        """Call with the lock held. Does nothing after the final write has begun, which covers all slots."""
+        if self._final_writer is None:
+            running = [writer for writer in self._writers if writer.is_alive()]
+            self._writers = [*running, start_thread("procguard-writer", write, *arguments)]
+
     def _begin_writing(self) -> threading.Thread:
-        if self._writer is None:
-            self._writer = start_thread("procguard-writer", self._write_all)
-            self._cancel_save(keep_lost=True)
-        return self._writer
+        with self._lock:
+            self._start_writer(self._write_all)
+            self._final_writer = self._writers[-1]
+        self._cancel_save(keep_lost=True)
+        return self._final_writer
 
     def _write_all(self) -> None:
         """Write the newest snapshots to disk.

@@ -252,3 +252,30 @@ def test_the_wait_for_a_node_that_was_lost_during_its_handover_ends_and_is_not_r
     handover.Handover(directory).announce(*snapshots_in([lost.snapshot(7)]))
     assert not handover.await_handovers(directory, lambda _: True, lambda: False)
     assert not handover.markers(directory)
+
+
+@pytest.mark.parametrize("cause", ["save", "new directory"])
+def test_closing_waits_for_an_earlier_write_that_outlasts_the_final_one(start, tmp_path, monkeypatch, cause):
+    (node,), directory, stage = start(1), CheckpointDirectory(tmp_path), CheckpointDirectory.stage
+    slow, closed = [], threading.Event()
+
+    def stage_slowly_once(*arguments):
+        if not slow:
+            slow.append(threading.current_thread())
+            until(directory.steps)
+            closed.wait(0.3)
+        stage(*arguments)
+
+    monkeypatch.setattr(CheckpointDirectory, "stage", stage_slowly_once)
+    node.snapshot(7)
+    if cause == "save":
+        node.keeper.save()
+    else:
+        node.keeper.before_workers_stop(is_final=False)
+        with closing(keeper.KeeperLink(node.keeper.environment[keeper.SOCKET_ENV_VAR])) as restarted:
+            restarted.announce_directory(tmp_path / "new")
+    until(lambda: slow)
+    node.keeper.close()
+    outcome = slow[0].is_alive(), handover.markers(directory), directory.steps()
+    closed.set()
+    assert outcome == (False, {}, [7])
