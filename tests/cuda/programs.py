@@ -250,9 +250,9 @@ def costs(mode, **options):
     return {"steps": steps, "buckets": len(model._buckets)}
 
 
-def large_error():
+def large_error(factor):
     """Train with one wrong backward pass on the last rank of replica 1."""
-    net, factors = Net(), [1e6]
+    net, factors = Net(), [factor]
     manager, model, optimizer, loader = prepared(net, "fsdp", min_replica_size=2, check_outliers=True)
 
     def corrupt(module, inputs, output):

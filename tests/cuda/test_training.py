@@ -109,8 +109,9 @@ def test_the_outlier_check_adds_no_host_sync_and_no_collective(job):
         assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
 
 
-def test_a_large_error_is_computed_again_on_the_peer(job):
-    assert_weights(job.run("large_error", 2, 2), 7)
+@pytest.mark.parametrize("factor", [1e6, 1e30], ids=["large", "squares overflow"])
+def test_a_large_error_is_computed_again_on_the_peer(job, factor):
+    assert_weights(job.run("large_error", 2, 2, factor=factor), 7)
     assert "computed wrong gradients in step 5" in job.logs()
 
 

@@ -82,6 +82,7 @@ def test_foreach_operators_and_the_tables_of_a_module():
     internals.scale_all(tensors, torch.tensor(8.0))
     internals.divide_all(tensors, torch.tensor(4.0))
     assert torch.stack(internals.norms_of_all(tensors, 2, dtype=torch.float)).tolist() == [4, 6]
+    assert torch.stack(internals.norms_of_all(tensors, torch.inf, dtype=torch.double)).tolist() == [2, 2]
     internals.zero_all(tensors)
     assert not torch.cat(tensors).any()
     model = nn.Sequential(nn.Linear(1, 1), nn.Sequential(norm := nn.BatchNorm1d(1)))

@@ -213,12 +213,13 @@ def test_an_error_whose_norm_overflows_is_not_taken_for_repaired_gradients(tmp_p
     assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
 
 
-def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytorch(tmp_path):
+@pytest.mark.parametrize("counts_attempts", [False, True])
+def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytorch(tmp_path, counts_attempts):
     data = torch.utils.data.DataLoader(torch.ones(9, 2))
     manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)
     initial = model.bias.item()
     try:
-        for step in manager.steps(9):
+        for step in range(9) if counts_attempts else manager.steps(9):
             optimizer.zero_grad()
             (model(loader.take()) * (float("inf") if step == 7 else 1)).backward()
             torch.nn.utils.clip_grad_value_(model.parameters(), 5.0)
@@ -226,6 +227,23 @@ def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytor
     finally:
         manager.shutdown()
     assert model.bias.item() == pytest.approx(initial - 13e-6, abs=5e-7)
+
+
+def test_a_loss_scale_that_grows_until_the_norm_overflows_repeats_no_step(tmp_path):
+    data = torch.utils.data.DataLoader(torch.ones(24, 2))
+    manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**60, growth_interval=3)
+    initial = model.bias.item()
+    try:
+        for _ in range(24):
+            optimizer.zero_grad()
+            scaler.scale(model(loader.take())).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert (manager.current_step(), scaler.get_scale()) == (24, 2.0**68)
+    finally:
+        manager.shutdown()
+    assert model.bias.item() == pytest.approx(initial - 24e-6, abs=9e-7)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import numpy as np
@@ -147,6 +148,20 @@ def test_grouped_norms_equal_those_of_each_tensor_even_after_shapes_and_dtypes_c
             found.update(zip(indices, norms.tolist(), strict=True))
         expected = {index: each.abs().double().norm().item() for index, each in enumerate(gradients)}
         assert found == pytest.approx(expected, rel=1e-2)
+
+
+@pytest.mark.parametrize("dtype", [torch.half, torch.bfloat16, torch.float, torch.double, torch.cfloat])
+@pytest.mark.parametrize("size", [4, 10_000])
+def test_a_norm_is_finite_exactly_if_its_gradient_is(dtype, size):
+    huge = torch.finfo(dtype).max ** 0.75
+    gradients = [torch.full((size,), value, dtype=dtype) for value in (2, huge, math.inf, math.nan)]
+    gradients.append(torch.empty(0, dtype=dtype))
+    found = {}
+    for indices, norms in Summarizer().summarize(range(5), gradients, as_norms=True):
+        found.update(zip(indices, norms.tolist(), strict=True))
+    assert [math.isfinite(found[index]) for index in range(5)] == [True, True, False, False, True]
+    assert (found[0], found[4]) == (pytest.approx(2 * size**0.5), 0)
+    assert 0.99 * huge <= found[1] <= 1.01 * huge * size**0.5
 
 
 def test_the_reused_numpy_state_reproduces_every_kind_of_draw():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import hypot
+from math import hypot, inf
 from typing import Any, NamedTuple
 
 import torch
@@ -59,15 +59,43 @@ def _plan(indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> list[_Gr
 
 def _summarize(group: _Group, gradients: Sequence[torch.Tensor], as_norms: bool) -> torch.Tensor:
     tensors = list(map(gradients.__getitem__, group.positions))
-    dtype, power = tensors[0].dtype, 2 if as_norms else 1
-    wide = torch.float32 if dtype == torch.float16 or (as_norms and dtype == torch.bfloat16) else None
-    uses_sums = not (as_norms or dtype.is_complex) and tensors[0].is_cpu
+    dtype = tensors[0].dtype
+    if as_norms:
+        return _norms_without_overflow(group, tensors)
+    wide = torch.float32 if dtype == torch.float16 else None
+    if dtype.is_complex or not tensors[0].is_cpu:
+        return _norms(group, tensors, 1, wide)
     if group.is_joined:
-        rows = torch.stack(tensors).reshape(len(tensors), -1)
-        return rows.sum(1, dtype=wide) if uses_sums else torch.linalg.vector_norm(rows, power, 1, dtype=wide)
-    if uses_sums:
-        return torch.stack([each.sum(dtype=wide) for each in tensors])
-    return torch.stack(internals.norms_of_all(tensors, power, dtype=wide))
+        return _rows(tensors).sum(1, dtype=wide)
+    return torch.stack([each.sum(dtype=wide) for each in tensors])
+
+
+def _norms_without_overflow(group: _Group, tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Return norms that are finite if the gradients are. A lower bound replaces one that would overflow.
+
+    The script may repair infinite gradients, but huge finite ones must reach the outlier check.
+    """
+    dtype = tensors[0].dtype
+    if tensors[0].is_cuda and dtype in (torch.bfloat16, torch.float32):
+        return _norms(group, tensors, 2, torch.float64)  # the CUDA kernel converts without a copy
+    norms = _norms(group, tensors, 2, torch.float32 if dtype in (torch.float16, torch.bfloat16) else None)
+    # On other devices, reading the norms would be a host synchronization.
+    if dtype == torch.float16 or (norms.is_cpu and inf not in norms.tolist()):
+        return norms
+    nonempty = [each if each.numel() else each.new_zeros(1) for each in tensors]
+    largest = _norms(group, nonempty, inf, None).to(norms.dtype)
+    return torch.where(norms.isinf(), largest.clamp(min=torch.finfo(norms.dtype).max ** 0.5), norms)
+
+
+def _norms(group: _Group, tensors: list[torch.Tensor], power: float, dtype: Any) -> torch.Tensor:
+    if group.is_joined:
+        norms: torch.Tensor = torch.linalg.vector_norm(_rows(tensors), power, 1, dtype=dtype)
+        return norms
+    return torch.stack(internals.norms_of_all(tensors, power, dtype=dtype))
+
+
+def _rows(tensors: list[torch.Tensor]) -> torch.Tensor:
+    return torch.stack(tensors).reshape(len(tensors), -1)
 
 
 class GradientNorms:

@@ -14,7 +14,7 @@ import logging
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from math import hypot, inf, isfinite
+from math import hypot, isfinite
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -36,7 +36,6 @@ from procguard.adapters.torch.repeats.norm_history import (
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
 from procguard.client.console import recovery_level
-from procguard.client.healing.shards import local
 from procguard.client.step.description import Description, wants_repeat
 from procguard.client.step.machine import Round
 from procguard.client.step.recorder import StepRecorder, listed_samples
@@ -49,8 +48,6 @@ DISCARDS_MAX = 16
 """The attempts that one step may lose to this check."""
 BLAMES_MAX = 5
 """A replica exits after this many wrong results in one step, which means that it was not quarantined."""
-OVERFLOWED_NORM = 1e30
-"""Stands for the norm of finite gradients whose squares exceed the range of their dtype."""
 
 _log = logging.getLogger(__name__)
 
@@ -120,7 +117,7 @@ class GradientChecker:
         self._manager, self._report, self._loop = manager, report, loop_of(manager)
         self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
         self._rank, self._ranks = ranks
-        self._state, self._model, self._known_norms = state, model, state.gradient_norms
+        self._state, self._known_norms = state, state.gradient_norms
         self._history, self._budget = NormHistory(), RepeatBudget()
         self._recorder = self._loop.recorder = Recorder(model)
         self.wants_repeat = False
@@ -354,14 +351,7 @@ class GradientChecker:
 
     def _read_norms(self) -> Norms | None:
         norms = self._loop.models.norms()
-        # The check for non-finite gradients lets an infinite norm pass if the gradients end up finite.
-        if inf in norms and self._has_finite_gradients():
-            norms = [min(each, OVERFLOWED_NORM) for each in norms]
         return norms if norms and isfinite(sum(norms)) else None
-
-    def _has_finite_gradients(self) -> bool:
-        gradients = [local(each.grad) for each in self._model.parameters() if each.grad is not None]
-        return bool(gradients) and all(each.isfinite().all() for each in gradients)
 
     def _gather(self, value: Any) -> list[list[Any]] | None:
         rows = gather_bytes(self._manager, self._rank, self._ranks, msgpack.encode(value))
