@@ -57,6 +57,8 @@ class RankRequest(NamedTuple):
     """The last commit decision that the rank received. A restarted group server recovers it from here."""
     cached_quorum: StandingId | None
     """The ID of the quorum that the rank can reuse for this step, or None if it needs a new quorum."""
+    reused_round: UInt63 = 0
+    """The round of the last ``GroupReusesQuorum`` that the rank received, for a restarted group server."""
 
 
 class Vote(NamedTuple):
@@ -66,6 +68,8 @@ class Vote(NamedTuple):
     incarnation: Incarnation
     round: UInt63
     commits: bool
+    reused_round: UInt63 = 0
+    """As in ``RankRequest``."""
 
 
 class GroupFormed(NamedTuple):

@@ -25,7 +25,7 @@ from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
 from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.feed_messages import FeedEvent
-from procguard.wire.group_messages import GROUP
+from procguard.wire.group_messages import GROUP, RankRequest, Vote
 from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK, UncaughtError
 from procguard.wire.messages import (
@@ -544,8 +544,10 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         Quorum: {"formation": 0, "lease_s": 0.0, "directive": None},
         QuorumClaim: {"formation": 0, "lease_s": 0.0},
         QuorumView: {"stands": False},
+        RankRequest: {"reused_round": 0},
         Resync: {"asked_at": 0.0},
         Settings: {"standing_lease_s": 0.0, "observer_wait_s": 0.0},
+        Vote: {"reused_round": 0},
     }
 
 

@@ -159,6 +159,7 @@ class GroupClient:
         self._transport: MemberTransport | None = None
         self._last_decision: CommitDecision | None = None
         self._last_quorum: GroupFormed | None = None
+        self._reused_round = 0
         self._waiting: GroupWaiting | None = None
         self._abort_error: Exception | None = None
         self._rank_left_error: Exception | None = None
@@ -197,7 +198,9 @@ class GroupClient:
                 ttl_s = max(0.0, timeout_s - wait.elapsed_s())
                 current = participant._replace(incarnation=self._member.incarnation)
                 cached = stands if current.incarnation == participant.incarnation else None
-                return RankRequest(self._group_rank, ttl_s, epoch, current, self._last_decision, cached)
+                return RankRequest(
+                    self._group_rank, ttl_s, epoch, current, self._last_decision, cached, self._reused_round
+                )
 
             def remaining_s() -> float:
                 if self._rank_left_error is not None:
@@ -216,6 +219,7 @@ class GroupClient:
                 ):
                     return None
                 if isinstance(message, GroupReusesQuorum):
+                    self._reused_round = message.round
                     return known
                 return message if message.epoch >= epoch else None
 
@@ -256,7 +260,7 @@ class GroupClient:
                     )
                 is_blocked = True
                 self._member.request_eviction(incarnation, blocked)
-            return Vote(self._group_rank, self._member.incarnation, round, commits)
+            return Vote(self._group_rank, self._member.incarnation, round, commits, self._reused_round)
 
         def match_reply(message: GroupMessage) -> CommitDecision | None:
             return message if isinstance(message, CommitDecision) and message.round == round else None

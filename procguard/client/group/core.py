@@ -12,8 +12,8 @@ follows:
 - *Quorum.* Some ranks may already have the quorum and will not request it again. Instead of waiting for them,
   the server sends the lighthouse an ``AnswerWanted`` message, which means "resend your last quorum".
 - *Vote, reuse and withdrawal.* The server makes these decisions itself, and repeats them from the
-  ``DecisionLog``. Each request also carries the last commit decision that the rank received, for systems on
-  which the servers cannot share memory.
+  ``DecisionLog``. The ranks' messages also carry the last commit decision and the last reuse that they
+  received, for systems on which the servers cannot share memory.
 
 An *incarnation* is one period of membership at the lighthouse. After an eviction, the ranks finish the vote
 in progress and rejoin with a higher incarnation. The next quorum is requested once all of them have rejoined.
@@ -120,11 +120,13 @@ class GroupCore:
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first_incarnation:
+                    self._decisions.record(GroupReusesQuorum(message.reused_round))
                     self._vote(peer, message)
             elif (
                 message.participant.incarnation >= self._first_incarnation
                 and len(message.participant.ranks) == 1
             ):
+                self._decisions.record(GroupReusesQuorum(message.reused_round))
                 self._handle_request(peer, message, now)
         return self._flush()
 

@@ -16,7 +16,14 @@ import pytest
 from procguard.client.group.client import DECISION_GRACE_S, GroupClient, VoteWait
 from procguard.client.group.core import Answer, Effect, GroupCore
 from procguard.errors import QuorumTimeout, ReplicaGroupLost, UsageError
-from procguard.wire.group_messages import GROUP, CommitDecision, RankRequest, StandingId, Vote
+from procguard.wire.group_messages import (
+    GROUP,
+    CommitDecision,
+    GroupReusesQuorum,
+    RankRequest,
+    StandingId,
+    Vote,
+)
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -118,6 +125,25 @@ def test_the_client_returns_the_cached_quorum_if_all_ranks_may_reuse_it(harness:
         b"rank 0", RankRequest(0, 9.0, EPOCH, asks(2), None, stands), 0.0
     )
     assert harness.client.quorum(asks(2), EPOCH + 1, 10.0, can_reuse=True).quorum == quorum
+
+
+@pytest.mark.parametrize("skips_vote", [False, True])
+def test_a_new_server_without_a_log_learns_of_a_reuse_from_the_rank_that_received_it(harness, skips_vote):
+    quorum = Quorum(QuorumId(EPOCH, 7), "train", (participant("g", round=1, world_size=2),), 3)
+    harness.lighthouse = QuorumFormed(EPOCH, quorum)
+    harness.ask()
+    request = RankRequest(0, 9.0, EPOCH, asks(2), None, StandingId(quorum.quorum_id, 3))
+    harness.lighthouse, harness.rank_0 = None, lambda group: group.receive_from_rank(b"rank 0", request, 0.0)
+    harness.client.quorum(asks(2), EPOCH, 10.0, can_reuse=True)
+    harness.silent.add(harness.where)
+    harness.where, harness.rank_0 = ("node0", 2), lambda group: ()
+    with pytest.raises(QuorumTimeout if skips_vote else ReplicaGroupLost):
+        if skips_vote:
+            harness.client.quorum(asks(3), EPOCH, 10.0)
+        else:
+            harness.client.vote(INCARNATION, 2, True, 10.0)
+    effects = harness.servers[harness.where].receive_from_rank(b"rank 0", request, harness.clock.now)
+    assert effects == (Answer((b"rank 0",), GroupReusesQuorum(2)),)
 
 
 @pytest.mark.parametrize("commits", [True, False])

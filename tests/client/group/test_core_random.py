@@ -58,6 +58,7 @@ class OneRank:
         self.formed: GroupFormed | GroupReusesQuorum | None = None
         self.vote: bool | None = None
         self.last: CommitDecision | None = None
+        self.reused_round = 0
 
     @property
     def peer(self) -> bytes:
@@ -76,8 +77,10 @@ class OneRank:
             entry = (Rank(f"handle {self.number}", ""),)
             asks = participant("a", round=self.round, ranks=entry)
             cached_quorum = STANDING_QUORUM if self.last is not None and self.last.commits else None
-            return RankRequest(self.number, TTL_S, EPOCH, asks, self.last, cached_quorum)
-        return Vote(self.number, INCARNATION, self.round, self.vote) if self.vote is not None else None
+            return RankRequest(self.number, TTL_S, EPOCH, asks, self.last, cached_quorum, self.reused_round)
+        if self.vote is None:
+            return None
+        return Vote(self.number, INCARNATION, self.round, self.vote, self.reused_round)
 
     def receive(self, message: Any) -> None:
         if (
@@ -86,6 +89,8 @@ class OneRank:
             and self.formed is None
         ):
             self.formed = message
+            if isinstance(message, GroupReusesQuorum):
+                self.reused_round = message.round
         elif isinstance(message, CommitDecision) and message.round == self.round and self.vote is not None:
             self.last = message
 
@@ -225,12 +230,17 @@ class CorrectRanks(RuleBasedStateMachine):
     def server_stores_at_most_one_request_and_vote_per_rank(self) -> None:
         check_bounds(self.group, len(self.ranks))
 
+    def final_round(self) -> int:
+        """Without a log, only a rank may still know a commit decision. It sends it in the next round."""
+        front = max(rank.round for rank in self.ranks)
+        return front + ({rank.is_idle for rank in self.ranks if rank.round == front} == {True, False})
+
     def teardown(self) -> None:
         """Check that all ranks finish the latest round once the faults stop."""
         if not hasattr(self, "ranks"):
             return
         self.unreachable = set()
-        front = max(rank.round for rank in self.ranks)
+        front = self.final_round()
         for _ in range(ROUNDS_TO_END):
             for rank in self.ranks:
                 if rank.formed is not None and rank.vote is None:
@@ -257,6 +267,9 @@ class RanksWithCollectives(CorrectRanks):
     @rule()
     def replace_server(self):
         self.group = GroupCore(TOKEN, INCARNATION, len(self.ranks), DecisionLog(self.words))
+
+    def final_round(self):
+        return max(rank.round for rank in self.ranks)
 
     @rule(
         missed=st.sets(st.integers(0, SIZE_MAX - 1), min_size=1), in_vote=st.booleans(), commits=st.booleans()
