@@ -67,6 +67,8 @@ class TrainState:
         """Where the script's own loop over epochs began in the job's first run, and its bound."""
         self.gradient_norms: list[Any] = []
         """The norms of recent steps. Healing copies them, so that a new replica can recognize an outlier."""
+        self.usual_norm = 0.0
+        """A summary of those norms that is small enough for every snapshot, or 0 if it is unknown."""
         self._cached_peer_state: dict[str, Any] | None = None
         """A peer's state that was loaded in advance, kept so that ``reload`` can restore it."""
         self._pending_parts: set[str] = set()
@@ -102,6 +104,8 @@ class TrainState:
             saved["loop_value"], saved["loop_bound"] = self.loop_start
         if self.order_states:
             saved["order_states"] = self.order_states.copy()
+        if self.usual_norm:
+            saved["usual_norm"] = self.usual_norm
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
@@ -113,6 +117,7 @@ class TrainState:
         """
         saved = {key: each for key, each in self.save_progress().items() if not key.startswith("loop_")}
         saved.pop("order_states", None)
+        saved.pop("usual_norm", None)
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
 
     def load_progress(self, saved: dict[str, Any]) -> None:
@@ -130,6 +135,7 @@ class TrainState:
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
         self.share_offset = offset
         self.order_states.update(saved.get("order_states", {}))
+        self.usual_norm = saved.get("usual_norm", self.usual_norm)
         if "loop_value" in saved:
             self.loop_start = saved["loop_value"], saved["loop_bound"]
 

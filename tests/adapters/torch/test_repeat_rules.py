@@ -70,6 +70,17 @@ def test_the_rounding_noise_of_a_converged_model_is_no_outlier():
     assert history.assess([1e-7]) is None and history.assess([1.0]).is_extreme
 
 
+def test_the_norm_from_before_a_resume_stands_in_only_until_there_is_a_history():
+    history = NormHistory()
+    assert history.assess([1e9]) is None and history.assess([1e5], 1.0) is None
+    assert history.assess([1e9], 1.0).is_unexplained and history.usual is None
+    history.add([1e9])  # a repeat has confirmed it
+    assert history.assess([2e9], 1.0) is None
+    for norms in [[1e9]] * 3 + [[1e9, 1e9]]:  # layers are unfrozen
+        history.add(norms)
+    assert history.assess([1e9, 1e20], 1.0) is None
+
+
 def test_constant_outliers_repeat_one_percent_of_the_steps_unless_they_are_extreme():
     budget, repeats = RepeatBudget(), 0
     for step in range(5000):

@@ -229,6 +229,26 @@ def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytor
     assert model.bias.item() == pytest.approx(initial - 13e-6, abs=5e-7)
 
 
+@pytest.mark.parametrize("stops", [[6], [6, 7]])
+@pytest.mark.parametrize(("factor", "repeats"), [(1e12, 1), (1e3, 0)])
+def test_a_huge_error_right_after_a_resume_is_never_applied(tmp_path, stops, factor, repeats):
+    factors, attempts, initial = {stops[-1]: factor}, 0, None
+    for stop in [*stops, 9]:
+        data = torch.utils.data.DataLoader(torch.ones(9, 2))
+        manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)
+        initial = model.bias.item() if initial is None else initial
+        try:
+            for step in manager.steps(stop):
+                attempts += 1
+                optimizer.zero_grad()
+                (model(loader.take()) * factors.pop(step, 1)).backward()
+                optimizer.step()
+        finally:
+            manager.shutdown()
+    assert attempts == 9 + 2 * repeats
+    assert model.bias.item() == pytest.approx(initial - 8e-6 - (1 if repeats else factor) * 1e-6, abs=5e-7)
+
+
 def test_a_loss_scale_that_grows_until_the_norm_overflows_repeats_no_step(tmp_path):
     data = torch.utils.data.DataLoader(torch.ones(24, 2))
     manager, model, optimizer, loader = prepared(data, checkpoint_dir=tmp_path)

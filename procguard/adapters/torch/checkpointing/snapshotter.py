@@ -248,6 +248,12 @@ class Snapshotter:
     def _load(self, load: Callable[[Resumed], None], resumed: Resumed) -> None:
         saved, is_same_rank = resumed.reader.skeleton.get(SETTINGS_KEY), resumed.state["rng"] is not None
         self._settings.load(saved, is_same_rank=is_same_rank, logs=not self._ranks.rank)
+        if not is_same_rank and self._is_only_replica and self._ranks.rank < resumed.reader.part.ranks:
+            _log.warning(
+                "The random number generators of rank %d were not saved, so they are reseeded. With dropout, "
+                "the result can differ from that of an uninterrupted job",
+                self._ranks.rank,
+            )
         if resumed.slot is None:
             with suppress(Damaged, OSError):  # in a part that no rank needs
                 report_borrowed_optimizer_state(

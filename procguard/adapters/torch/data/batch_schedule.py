@@ -141,8 +141,9 @@ class BatchSchedule:
             raise UsageError(
                 f"this step has had its {self.batches_in_step} batches ({self._option_for_errors}) and has "
                 "not ended. Call step() on the wrapped optimizer after them: pass every optimizer to "
-                "prepare(), and set batches_per_step to accumulate gradients. To read the data without "
-                "training, loop over loader.original; if a DataLoader with workers reads ahead, wrap it in "
+                "prepare(), and set batches_per_step to accumulate gradients. To skip an update, call "
+                "zero_grad() and then step(). To read the data without training, loop over "
+                "loader.original; if a DataLoader with workers reads ahead, wrap it in "
                 "ElasticLoader; if the step was abandoned, start another with manager.start_quorum()"
             )
 

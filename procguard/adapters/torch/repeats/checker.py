@@ -200,7 +200,10 @@ class GradientChecker:
         manager = self._manager
         # Reading from a GPU could block after a failure.
         self._norms = norms = self._read_norms() if manager.errored() is None else None
-        self._outlier = outlier = self._history.assess(norms) if norms and self._finds_outliers else None
+        outlier = None
+        if norms and self._finds_outliers:
+            outlier = self._history.assess(norms, self._state.usual_norm)
+        self._outlier = outlier
         if self._is_repeat:
             self._compare(outlier)
         elif self._is_trial:
@@ -320,6 +323,7 @@ class GradientChecker:
             if self._norms:
                 self._history.add(self._norms, self._outlier)
                 self._state.gradient_norms = self._known_norms = self._history.recent()
+                self._state.usual_norm = self._history.usual or self._state.usual_norm
             if step is not None and step.final_generators is not None:
                 restore_generators(step.final_generators, 0)
                 restore_buffers(step.final_buffers)

@@ -63,7 +63,15 @@ class NormHistory:
     def recent(self) -> list[Norms]:
         return list(self._rows)[-STEPS_MIN:]
 
-    def assess(self, norms: Norms) -> Outlier | None:
+    @property
+    def usual(self) -> float | None:
+        """The total norm against which an error counts as unexplained, once there are enough steps."""
+        return max(median(self._totals), self._floor) if len(self._totals) >= STEPS_MIN_FOR_EXTREMES else None
+
+    def assess(self, norms: Norms, usual_before_resume: float = 0.0) -> Outlier | None:
+        if usual_before_resume and not self._floor:  # this process has yet to collect a history
+            factor = hypot(*norms) / max([usual_before_resume, *self._totals])
+            return Outlier(factor, is_extreme=True, is_unexplained=True) if factor >= UNEXPLAINED else None
         if len(self._rows) < STEPS_MIN_FOR_EXTREMES or len(norms) != len(self._rows[-1]):
             return None
         total, usual = hypot(*norms), median(self._totals)

@@ -269,6 +269,7 @@ def test_without_mirrors_after_losing_a_node_a_replicated_model_resumes_from_a_s
     lost._slots.clear()
     runs.run(*mode, keepers=[make_keeper(), survivor], snapshot_every=1)
     assert min_resume_step <= runs.starts()[2] <= max_resume_step
+    assert runs.logs().count("generators of rank 1 were not saved") == (0 if mode else 1)
     runs.assert_trained(12)
 
 
