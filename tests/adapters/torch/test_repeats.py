@@ -213,6 +213,20 @@ def test_an_error_whose_norm_overflows_is_not_taken_for_repaired_gradients(tmp_p
     assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
 
 
+@pytest.mark.parametrize("faulty_step", [1, 7])
+def test_an_explicit_exclusion_discards_an_overflowing_norm_that_cannot_be_repeated(tmp_path, faulty_step):
+    manager, model, optimizer, _ = prepared(checkpoint_dir=tmp_path, on_nonfinite="exclude")
+    initial, factors = model.bias.item(), {faulty_step: 1e25}
+    try:
+        for step in manager.steps(9):
+            optimizer.zero_grad()
+            (model(torch.ones(2)) * factors.pop(step, 1)).backward()
+            optimizer.step()
+    finally:
+        manager.shutdown()
+    assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
+
+
 @pytest.mark.parametrize("counts_attempts", [False, True])
 def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytorch(tmp_path, counts_attempts):
     data = torch.utils.data.DataLoader(torch.ones(9, 2))
@@ -231,7 +245,7 @@ def test_infinite_gradients_that_the_script_clips_give_the_result_of_plain_pytor
 
 @pytest.mark.parametrize("stops", [[6], [6, 7]])
 @pytest.mark.parametrize(("factor", "repeats"), [(1e12, 1), (1e3, 0)])
-def test_a_huge_error_right_after_a_resume_is_never_applied(tmp_path, stops, factor, repeats):
+def test_right_after_a_resume_only_an_unexplained_outlier_is_repeated(tmp_path, stops, factor, repeats):
     factors, attempts, initial = {stops[-1]: factor}, 0, None
     for stop in [*stops, 9]:
         data = torch.utils.data.DataLoader(torch.ones(9, 2))

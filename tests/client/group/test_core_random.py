@@ -233,7 +233,8 @@ class CorrectRanks(RuleBasedStateMachine):
     def final_round(self) -> int:
         """Without a log, only a rank may still know a commit decision. It sends it in the next round."""
         front = max(rank.round for rank in self.ranks)
-        return front + ({rank.is_idle for rank in self.ranks if rank.round == front} == {True, False})
+        finished = [rank.is_idle for rank in self.ranks if rank.round == front]
+        return front + 1 if any(finished) and not all(finished) else front
 
     def teardown(self) -> None:
         """Check that all ranks finish the latest round once the faults stop."""

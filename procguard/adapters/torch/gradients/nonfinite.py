@@ -17,13 +17,13 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from math import isfinite
+from math import inf, isfinite
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.torch.gradients.norms import GradientNorms, Summarizer
+from procguard.adapters.torch.gradients.norms import GradientNorms, Summarizer, overflow_limit
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.client.console import recovery_level
@@ -64,6 +64,7 @@ class FiniteCheck:
         self._summarizer = Summarizer()
         self._indices: list[int] = []
         self._summaries: list[torch.Tensor] = []
+        self._norm_limit = inf
         self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
         """The result of the last check, or None if this replica had no samples in that step."""
@@ -89,6 +90,8 @@ class FiniteCheck:
 
     def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
         """Keep one number for each of these parameters' gradients. A NaN or infinity propagates to it."""
+        if gradients:
+            self._norm_limit = overflow_limit(gradients[0].dtype)
         with torch.no_grad():
             for order, piece in self._summarizer.summarize(indices, gradients, as_norms=self.takes_norms):
                 self._indices += order
@@ -110,7 +113,14 @@ class FiniteCheck:
         summaries = values.get("summaries")
         if summaries and self.takes_norms:
             self.norms.on_read(summaries)
-        return self.decide_exclusion(None if summaries is None else isfinite(sum(summaries)))
+        return self.decide_exclusion(None if summaries is None else self._are_usable(summaries))
+
+    def _are_usable(self, summaries: Sequence[float]) -> bool:
+        """With an explicit ``on_nonfinite``, an overflowing norm counts as non-finite too."""
+        loop = loop_of(self._manager)
+        if not self.takes_norms or loop.script_may_repair or loop.has_scaler:
+            return isfinite(sum(summaries))
+        return all(each < self._norm_limit for each in summaries)
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""

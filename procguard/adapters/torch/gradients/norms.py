@@ -84,7 +84,12 @@ def _norms_without_overflow(group: _Group, tensors: list[torch.Tensor]) -> torch
         return norms
     nonempty = [each if each.numel() else each.new_zeros(1) for each in tensors]
     largest = _norms(group, nonempty, inf, None).to(norms.dtype)
-    return torch.where(norms.isinf(), largest.clamp(min=torch.finfo(norms.dtype).max ** 0.5), norms)
+    return torch.where(norms.isinf(), largest.clamp(min=overflow_limit(dtype)), norms)
+
+
+def overflow_limit(dtype: torch.dtype) -> float:
+    """Return the smallest norm whose square overflows. Narrower dtypes are summed in float32."""
+    return 2.0**512 if dtype in (torch.float64, torch.complex128) else 2.0**64
 
 
 def _norms(group: _Group, tensors: list[torch.Tensor], power: float, dtype: Any) -> torch.Tensor:
