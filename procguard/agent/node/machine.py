@@ -172,7 +172,9 @@ class NodeMachine:
             group.status = status
             if status.step is not None:
                 group.budget.record_progress()
-            if status.departure is not None and status.departure.reason is LeaveReason.FINISHED:
+            has_finished = status.departure is not None and status.departure.reason is LeaveReason.FINISHED
+            # A group that is being stopped has missed the end of training, so the job does not depend on it.
+            if has_finished and group.state is _State.RUNNING:
                 group.finish = status.departure
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:

@@ -132,6 +132,22 @@ def test_a_node_whose_replica_missed_the_end_of_training_waits_for_the_result_of
     assert [node.exit_code for node in nodes] == expected
 
 
+def test_a_late_replica_that_finds_no_steps_left_while_it_is_being_stopped_does_not_fail_its_node(job):
+    named = {"checkpoint_dir": "checkpoints", "given_launch_id": "first"}
+    nodes = [Launcher(job, "ab"[rank], nodes=2, node_rank=rank, **named) for rank in range(2)]
+    run(*nodes)
+    job.start("a")
+    job.train("a", until=40)
+    leave_and_exit(nodes[0], "a")
+    job.start("b")
+    run(*nodes, seconds=2)
+    assert nodes[1].count(StopAgent("b")) == 1
+    job.finish("b")
+    nodes[1].agent_exits("b", 129, reason=LeaveReason.FINISHED, step=40)
+    run(*nodes, seconds=2)
+    assert [node.exit_code for node in nodes] == [0, 0]
+
+
 @pytest.mark.parametrize("all_nodes_relaunched", [True, False])
 def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_relaunched(
     job, all_nodes_relaunched
