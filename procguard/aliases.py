@@ -134,7 +134,7 @@ MOVED = {
     "admin.lease": "lighthouse.lease",
     "admin.report": "report",
     "remote_agent": "guard.remote_agent",
-    "adapters.torch.checkpointing.spill": "adapters.torch.checkpointing.consolidation",
+    "adapters.torch.checkpointing.spill": "adapters.torch.checkpointing.resuming.recovery",
     "agent.agent": "agent.launch",
     "agent.checks.job_link": "agent.checks.node",
     "agent.commands": "process.command_runner",
@@ -180,6 +180,9 @@ MOVED = {
     "lighthouse.roster": "lighthouse.node_list",
     "process.remote_messages": "guard.remote.messages",
     "wire.roster_messages": "wire.node_list_messages",
+    # Release 13b36b59
+    "adapters.torch.checkpointing.consolidation": "adapters.torch.checkpointing.resuming.recovery",
+    "adapters.torch.checkpointing.restoration": "adapters.torch.checkpointing.resuming.mirror_transfer",
     **{
         f"{old}.{module}": f"{new}.{module}"
         for (old, new), modules in _REGROUPED.items()
@@ -206,6 +209,9 @@ RENAMED = {
     "guard.health.url_checks": {"ask": "check_health", "checked_url": "parse_health_url"},
     "guard.stop_signals": {"Terminal.look": "poll"},
     "utils.logger": {"written_log": "log_output"},
+    "adapters.torch.checkpointing.consolidation": {"Consolidation": "SnapshotRecovery"},
+    "adapters.torch.checkpointing.spill": {"Consolidation": "SnapshotRecovery"},
+    "adapters.torch.checkpointing.restoration": {"restore": "transfer_mirrors"},
     # Modules that still have their path
     "adapters.torch.loop": {
         "Share": "Contribution",

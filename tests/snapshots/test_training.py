@@ -28,7 +28,7 @@ def steps(place):
 def test_keep_every_writes_milestones_and_keeps_them(place):
     def await_milestone(manager):
         if (step := manager.current_step() - 1) in (3, 6):
-            until(lambda: step in steps(place) and not manager._checkpoints.snapshots._is_writing())
+            until(lambda: step in steps(place) and not manager._checkpoints.snapshots._voter.is_writing())
 
     train(place, 7, keep_every=3, keep_checkpoints=1, after_step=await_milestone)
     train(place, 8, keep_checkpoints=1)

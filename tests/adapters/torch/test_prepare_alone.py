@@ -98,7 +98,7 @@ def test_shuffling_a_large_dataset_and_allocating_a_large_buffer_are_pauses(
 ):
     caplog.set_level("DEBUG", "procguard.client.progress")
     monkeypatch.setattr("procguard.adapters.torch.data.elastic_sampler.SLOW_SHUFFLE_SAMPLES", 12)
-    monkeypatch.setattr("procguard.adapters.torch.checkpointing.snapshotter.SLOW_BUFFER_BYTES", 0)
+    monkeypatch.setattr("procguard.adapters.torch.checkpointing.saving.copying.SLOW_BUFFER_BYTES", 0)
     run = start(shuffled(7), checkpoint_dir=tmp_path)
     for _ in run.loader.epochs(2):
         one_pass(run)

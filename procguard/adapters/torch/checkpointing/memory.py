@@ -1,4 +1,8 @@
-"""Where one rank's snapshots are kept: in ``procguard-run``, if it started this process, or else here."""
+"""Obtains the memory for one rank's snapshots.
+
+If ``procguard-run`` started the process, the memory belongs to its snapshot server and survives a restart.
+Otherwise, the process allocates one buffer, which it uses only to write checkpoints in the background.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +25,21 @@ _log = logging.getLogger(__name__)
 
 
 class SnapshotMemory:
-    """The constructor is a collective call. Closing ``resources`` releases everything.
+    """One rank's snapshot buffers, and the nodes of all ranks. The constructor is a collective call.
 
     Args:
         on_restart: called on another thread when ``procguard-run`` announces a restart.
+        resources: closing it closes the connections and this process's handles of the buffers.
 
     Attributes:
-        link: None unless the snapshots of all ranks outlive their processes.
-        session: identifies this start of the replica's ranks.
-        nodes: the node of each rank.
-        neighbors: the ranks on this node.
-        slots: those of all ``neighbors``. Empty without a ``link``.
-        buffers: this rank's own slots.
+        link: the connection to this node's snapshot server. None unless every rank has a server.
+        mirror_link: the connection for mirroring. None unless every rank's server supports mirrors.
+        session: a random ID that all ranks share. It changes with every restart.
+        job_ids: the values that identify a job without a lighthouse. See ``Job.places``.
+        nodes: the ID of each rank's node. If ``link`` is None, all ranks count as one node.
+        neighbors: the ranks on this node, including this rank.
+        slots: the shared memory of all ranks on this node, for resuming. Empty if ``link`` is None.
+        buffers: the memory that this rank writes its snapshots to.
     """
 
     def __init__(
@@ -42,29 +49,17 @@ class SnapshotMemory:
         on_restart: Callable[[], None],
         resources: ExitStack,
     ) -> None:
-        link = None
-        self.mirror_link: MirrorLink | None = None
-        if isinstance(path := Variable(keeper.SOCKET_ENV_VAR, str).read(os.environ), str):
-            try:
-                link = keeper.KeeperLink(path)
-                resources.callback(link.close)
-                if link.has_mirrors:
-                    self.mirror_link = MirrorLink(path, directory.path)
-                    resources.callback(self.mirror_link.close)
-            except OSError as error:
-                _log.warning(
-                    "The launcher's snapshots are unavailable, and none will outlive this process: %s", error
-                )
-        offer = [link and link.node, uuid4().hex[:16], directory.path.name, bool(self.mirror_link)]
+        link, mirror_link = _connect(directory, resources)
+        offer = [link and link.node, uuid4().hex[:16], directory.path.name, bool(mirror_link)]
         nodes, sessions, paths, can_mirror = zip(*ranks.gather(offer), strict=True)
         if len(names := sorted(set(paths))) > 1:
             resources.close()
             raise UsageError(f"checkpoint_dir differs between ranks ({names}); use one directory")
         self.session = sessions[0]
-        if not all(can_mirror):
-            self.mirror_link = None
-        # Any surviving node identifies the job, because a lost node's lock can linger on NFS.
-        self.places = tuple(sorted(filter(None, {*nodes, TrainerSettings.read().job_key})) or [self.session])
+        self.mirror_link = mirror_link if all(can_mirror) else None
+        # On NFS, a lost node's lock on the directory can linger. The restarted job recognizes that lock as
+        # its own if any of these IDs is unchanged.
+        self.job_ids = tuple(sorted(filter(None, {*nodes, TrainerSettings.read().job_key})) or [self.session])
         self.link = link if all(nodes) else None
         # A snapshot stores each replicated tensor once per node, so that every node can resume from its own
         # memory. Without ``procguard-run``, snapshots do not survive a restart, so a single copy is enough.
@@ -81,7 +76,27 @@ class SnapshotMemory:
         self.buffers = [Buffer(slot) for slot in own]
 
     def held_mirrors(self, stack: ExitStack) -> list[Snapshot]:
+        """Return the mirrors that this node holds for another node. Closing ``stack`` closes them."""
         with suppress(OSError):
             if self.mirror_link is not None:
                 return snapshots_in([stack.enter_context(closing(each)) for each in self.mirror_link.held()])
         return []
+
+
+def _connect(
+    directory: CheckpointDirectory, resources: ExitStack
+) -> tuple[keeper.KeeperLink | None, MirrorLink | None]:
+    """Connect to this node's snapshot server, if there is one."""
+    path = Variable(keeper.SOCKET_ENV_VAR, str).read(os.environ)
+    if not isinstance(path, str):
+        return None, None
+    try:
+        link = resources.enter_context(closing(keeper.KeeperLink(path)))
+    except OSError as error:
+        _log.warning(
+            "The launcher's snapshots are unavailable, and none will outlive this process: %s", error
+        )
+        return None, None
+    if not link.has_mirrors:
+        return link, None
+    return link, resources.enter_context(closing(MirrorLink(path, directory.path)))

@@ -8,9 +8,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from procguard.adapters.torch.checkpointing.consolidation import Consolidation
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.checkpointing.resuming.recovery import SnapshotRecovery as Consolidation
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
 from procguard.errors import CheckpointError

@@ -23,10 +23,11 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.checkpointing import disk_writes, snapshotter
+from procguard.adapters.torch.checkpointing import disk_writes
+from procguard.adapters.torch.checkpointing.saving.copying import Copier
 from procguard.adapters.torch.checkpointing.user_values import TYPE_KEY, from_plain, to_plain
 from procguard.client.healing.stream import encode
-from procguard.errors import UsageError
+from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
@@ -125,15 +126,15 @@ def test_a_parameter_group_that_was_added_to_one_of_several_optimizers_is_restor
 
 def test_a_fused_optimizer_that_the_checkpointer_does_not_know_waits_for_the_snapshot(tmp_path, monkeypatch):
     """The background copy starts only when training waits for it, so an update that does not wait is torn."""
-    is_awaited, seal, wait = threading.Event(), snapshotter.Snapshotter._seal, snapshotter.Snapshotter.wait
+    is_awaited, seal, wait = threading.Event(), Copier._seal, Copier.wait
 
     def release_and_wait(self):
         is_awaited.set()
         wait(self)
         is_awaited.clear()
 
-    monkeypatch.setattr(snapshotter.Snapshotter, "_seal", lambda *each: is_awaited.wait() and seal(*each))
-    monkeypatch.setattr(snapshotter.Snapshotter, "wait", release_and_wait)
+    monkeypatch.setattr(Copier, "_seal", lambda *each: is_awaited.wait() and seal(*each))
+    monkeypatch.setattr(Copier, "wait", release_and_wait)
     model = two_layers()
     fused, last = torch.optim.AdamW(model[0].parameters(), fused=True), torch.optim.SGD(model[1].parameters())
     with closing(keeper.SnapshotKeeper()) as holder:
@@ -359,7 +360,7 @@ def test_a_checkpoint_that_was_never_published_is_resumed_if_complete_and_otherw
     with monkeypatch.context() as patch:
         patch.setattr(CheckpointDirectory, "publish", lambda *_: False)
         patch.setattr(disk_writes, "FINAL_STALL_S", 0.0)
-        with suppress(Crash, snapshotter.CheckpointError):
+        with suppress(Crash, CheckpointError):
             train(tmp_path, 9, checkpoint_every=4, snapshot_buffers=0, after_step=crash_at(6))
     if not is_complete:
         next(tmp_path.glob(".procguard-staging/4-*/procguard-0.json")).unlink()

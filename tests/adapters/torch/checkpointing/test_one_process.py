@@ -31,7 +31,8 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.checkpointing import disk_writes, snapshotter
+from procguard.adapters.torch.checkpointing import disk_writes
+from procguard.adapters.torch.checkpointing.saving import copying
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client import step as step_package
 from procguard.client.membership.lone_membership import LoneMembership
@@ -467,10 +468,8 @@ def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_
         model = nn.Sequential(nn.Embedding(4, 4, max_norm=0.5), nn.BatchNorm1d(4))
         return model, torch.optim.SGD(model.parameters(), 0.01)
 
-    has_computed, seal = threading.Semaphore(0), snapshotter.Snapshotter._seal
-    monkeypatch.setattr(
-        snapshotter.Snapshotter, "_seal", lambda *each: has_computed.acquire() and seal(*each)
-    )
+    has_computed, seal = threading.Semaphore(0), copying.Copier._seal
+    monkeypatch.setattr(copying.Copier, "_seal", lambda *each: has_computed.acquire() and seal(*each))
     model, optimizer = build()
     with pytest.raises(Crash), Checkpointer(tmp_path, model, optimizer, snapshot_every=1) as checkpointer:
         for step in range(7):
@@ -537,7 +536,7 @@ def test_with_too_little_memory_fewer_snapshot_buffers_are_used_and_checkpoints_
     tmp_path, snapshot_keeper, monkeypatch, caplog, buffers_that_fit
 ):
     spare = iter([1 << 30] * buffers_that_fit)
-    monkeypatch.setattr(snapshotter, "spare_bytes", lambda processes: next(spare, 0))
+    monkeypatch.setattr(copying, "spare_bytes", lambda processes: next(spare, 0))
     statuses = []
 
     def after_step(manager):

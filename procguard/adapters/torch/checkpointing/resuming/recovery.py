@@ -2,7 +2,7 @@
 
 This is needed when some rank does not find its snapshot on its own node, because nodes were lost or ranks
 were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
-If new nodes have taken the places of mirrored ones, they get the mirrors. Otherwise, a checkpoint is written.
+If a new node has replaced each lost one, it receives the mirror. Otherwise, the nodes write a checkpoint.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
-from procguard.adapters.torch.checkpointing.restoration import restore
+from procguard.adapters.torch.checkpointing.resuming.mirror_transfer import transfer_mirrors
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots import handover
 from procguard.snapshots.directory import CheckpointDirectory
@@ -34,10 +34,13 @@ class _Holding(NamedTuple):
     mirrored: list[int]
     is_whole: bool
     writer: int
+    """The first rank of the node, which sends or writes these parts."""
 
 
-class Consolidation:
-    """Collective. On each node, only the first rank passes its snapshots and mirrors.
+class SnapshotRecovery:
+    """Completes a snapshot from the parts that the nodes still have. ``run`` is a collective call.
+
+    The first rank of each node passes its ``snapshots`` and ``mirrors``. Other ranks pass empty lists.
 
     Attributes:
         restored: after ``run``, the name of the snapshot that all ranks now have in memory, if any.
@@ -58,9 +61,12 @@ class Consolidation:
     def run(self, memory: SnapshotMemory | None, *, awaits_any_node: bool) -> int:
         """Restore or publish the newest snapshot that can be completed.
 
-        Without ``memory``, nothing is restored.
-        With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own,
-        and return its step. Otherwise return 0.
+        Args:
+            memory: receives the missing parts. If None, the snapshot is written to disk instead.
+            awaits_any_node: if no node has a snapshot, wait for any departed node that is writing its own.
+
+        Returns:
+            The step that a departed node has announced, if ``awaits_any_node`` took effect. Otherwise 0.
         """
         gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
         by_name: dict[str, list[_Holding]] = {}
@@ -94,8 +100,8 @@ class Consolidation:
     def _restore(self, holdings: list[_Holding], memory: SnapshotMemory) -> bool:
         (name, step, size), nodes = holdings[0][:3], memory.nodes
         survivors = {rank: each.writer for each in holdings for rank in each.own}
-        servers = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
-        if not size == len(servers) == len(nodes) or any(each.is_suspect for each in holdings):
+        holders = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
+        if not size == len(holders) == len(nodes) or any(each.is_suspect for each in holdings):
             return False
         writer_on = {nodes[each.writer]: each.writer for each in holdings}
         has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
@@ -103,7 +109,7 @@ class Consolidation:
             return False
         found = filter(None, (self._mirrors.get(name), self._own.get(name)))
         held = {rank: slot for each in found for rank, slot in each.by_rank.items()}
-        return restore(self._ranks, memory, servers.keys() - survivors.keys(), servers, held)
+        return transfer_mirrors(self._ranks, memory, holders.keys() - survivors.keys(), holders, held)
 
     def _publish(self, holdings: list[_Holding]) -> bool:
         directory, (name, step, size) = self._directory, holdings[0][:3]

@@ -1,9 +1,14 @@
 """Rebuilds a lost node's snapshot in the memory of its replacement, over the ranks' own connections.
 
-The mirror has the chunks that the lost node would have written. Its other chunks are replicated, and come
-from the parts of its ``sources``. For each part, the *server* that holds it and the new rank exchange:
+A mirror has only the chunks that the lost node would have written to disk. The node's other chunks were
+replicated, so they come from the parts of surviving ranks, which ``Part.sources`` lists.
 
-    index ->, <- spans, their bytes ->, whether the part is still unchanged ->
+Each part is transferred in four messages:
+
+1. The rank that holds the part sends its index.
+2. The new rank replies with the byte ranges that it needs.
+3. The holder sends those bytes.
+4. The holder reports whether the part has remained unchanged during the transfer.
 """
 
 from __future__ import annotations
@@ -26,26 +31,26 @@ from procguard.system.decoding import resolved
 _log = logging.getLogger(__name__)
 
 
-def restore(
+def transfer_mirrors(
     ranks: RankGroup,
     memory: SnapshotMemory,
     absent: set[int],
-    servers: Mapping[int, int],
+    holders: Mapping[int, int],
     held: Mapping[int, SealedSlot],
 ) -> bool:
     """Give the ``absent`` ranks their parts of a snapshot, and return whether all have them. Collective.
 
     Args:
-        servers: maps the rank of each part to the rank that holds it now, which must not be absent.
-        held: the parts that this rank serves.
+        holders: maps the rank of each part to the rank that holds it now, which must not be absent.
+        held: the parts that this rank holds.
     """
     receiver = _Receiver(ranks, memory)
 
     def transfer(rank: int, part: int) -> None:
         if ranks.rank == rank:
-            receiver.fetch(servers[part])
-        elif ranks.rank == servers[part]:
-            _serve(ranks, rank, held[part])
+            receiver.fetch(holders[part])
+        elif ranks.rank == holders[part]:
+            _send_part(ranks, rank, held[part])
 
     # All ranks follow one order, so the blocking transfers cannot deadlock.
     for rank in sorted(absent):
@@ -56,7 +61,7 @@ def restore(
     return all(ranks.gather(ranks.rank not in absent or receiver.seal()))
 
 
-def _serve(ranks: RankGroup, rank: int, held: SealedSlot) -> None:
+def _send_part(ranks: RankGroup, rank: int, held: SealedSlot) -> None:
     ranks.send(rank, msgspec.json.encode(held.metadata))
     for start, length in msgspec.json.decode(ranks.receive(rank)):
         for offset, count in _pieces(start, length):
@@ -65,7 +70,7 @@ def _serve(ranks: RankGroup, rank: int, held: SealedSlot) -> None:
 
 
 class _Receiver:
-    """Fills an empty slot. After a problem, it keeps answering the servers, but seals nothing."""
+    """Fills an empty slot. After an error, it seals nothing, but still replies so that no holder blocks."""
 
     _slot: Slot
 
@@ -79,21 +84,21 @@ class _Receiver:
     def sources(self) -> tuple[int, ...]:
         return self._index.part.sources if self._index and self._missing else ()
 
-    def fetch(self, server: int) -> None:
-        """Copy the missing chunks that a part has. The first part must be this rank's mirror."""
+    def fetch(self, holder: int) -> None:
+        """Receive the missing chunks of the part that ``holder`` sends. This rank's mirror must be first."""
         ranks = self._ranks
-        index = msgspec.json.decode(ranks.receive(server), type=resolved(Index))
+        index = msgspec.json.decode(ranks.receive(holder), type=resolved(Index))
         if self._index is None:
             self._begin(index)
         starts = {_identity(each): each.start for each in index.part.chunks}
         wanted = [each for each in self._missing if _identity(each) in starts]
         self._missing = [each for each in self._missing if _identity(each) not in starts]
-        ranks.send(server, msgspec.json.encode([(starts[_identity(each)], each.length) for each in wanted]))
+        ranks.send(holder, msgspec.json.encode([(starts[_identity(each)], each.length) for each in wanted]))
         for chunk in wanted:
             for offset, count in _pieces(chunk.start, chunk.length):
-                if os.pwrite(self._slot.descriptor, ranks.receive(server), offset) != count:
+                if os.pwrite(self._slot.descriptor, ranks.receive(holder), offset) != count:
                     self._problem = f"{chunk.key!r} is truncated"
-        if not msgspec.json.decode(ranks.receive(server)):
+        if not msgspec.json.decode(ranks.receive(holder)):
             self._problem = "the mirror changed while it was sent"
 
     def _begin(self, mirror: Index) -> None:

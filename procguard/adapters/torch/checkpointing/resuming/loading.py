@@ -1,0 +1,82 @@
+"""Reads one rank's state from a snapshot or checkpoint, and checks that it fits this job."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrowed_optimizer_state
+from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.errors import UsageError
+from procguard.snapshots.format import Damaged
+from procguard.snapshots.storage.locations import Location
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class StateLoader:
+    """``read`` may be called for several candidates. ``load`` follows for the first one that is intact."""
+
+    directory: Location
+    ranks: RankGroup
+    model: ModelState
+    settings: ScriptSettings
+    replica: str
+    is_only_replica: bool
+
+    def read(self, read_extra: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+        """Return the model, optimizer and RNG state, together with the result of ``read_extra``.
+
+        The RNG state is None unless this same rank of this replica has saved it.
+
+        Raises:
+            UsageError: another model or setup saved the state.
+        """
+        self.model.materialize(reader.skeleton["model"])
+        current, part = self.model.read(), reader.part
+        if part.ranks != self.ranks.size and not part.is_symmetric:
+            raise self.mismatch_error(
+                f"it was saved by {part.ranks} ranks, and this job has {self.ranks.size}; pipeline stages, "
+                "DeepSpeed, FSDP1 and state without a model cannot be divided among another number of ranks"
+            )
+        if difference := self.model.describe_mismatch(current, reader.skeleton):
+            raise self.mismatch_error(difference)
+        state = {
+            key: reader.read((key,), current.get(key), self.model) if key in reader.skeleton else None
+            for key in (*current, "rng")
+        }
+        if (part.replica, part.rank) != (self.replica, self.ranks.rank):
+            state["rng"] = None
+        return state | read_extra(reader)
+
+    def load(self, apply: Callable[[Resumed], None], resumed: Resumed) -> None:
+        """Warn about state that this rank cannot restore exactly, and then call ``apply``."""
+        reader, rank = resumed.reader, self.ranks.rank
+        is_same_rank = resumed.state["rng"] is not None
+        self.settings.load(reader.skeleton.get(SETTINGS_KEY), is_same_rank=is_same_rank, logs=rank == 0)
+        if not is_same_rank and self.is_only_replica and rank < reader.part.ranks:
+            _log.warning(
+                "The random number generators of rank %d were not saved, so they are reseeded. With dropout, "
+                "the result can differ from that of an uninterrupted job",
+                rank,
+            )
+        if resumed.slot is None:
+            with suppress(Damaged, OSError):  # the report also reads parts that no rank needs to resume
+                report_borrowed_optimizer_state(reader, self.ranks, self.model.shares_optimizer_state)
+        try:
+            apply(resumed)
+        except UsageError as error:
+            raise self.mismatch_error(str(error)) from None
+
+    def mismatch_error(self, why: str) -> UsageError:
+        return UsageError(
+            f"checkpoint_dir {str(self.directory)!r} holds the checkpoints of a different model or "
+            f"setup: {why}. Choose another directory, or restore the previous setup"
+        )

@@ -1,0 +1,181 @@
+"""Tracks which of a rank's snapshot buffers are in use, and which one holds the newest snapshot."""
+
+from __future__ import annotations
+
+import logging
+import time
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from procguard.adapters.torch.checkpointing.buffers import Buffer
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
+from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring
+from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.errors import CheckpointError
+from procguard.snapshots.directory import ReadChunk
+from procguard.snapshots.format import Part
+from procguard.snapshots.options import CheckpointOptions
+from procguard.snapshots.schedule import Plan, Schedule, Vote
+from procguard.snapshots.slots import SealedSlot, Slot, Snapshot, snapshots_in
+
+_log = logging.getLogger(__name__)
+
+
+class SnapshotHandle(NamedTuple):
+    """A snapshot whose copy may still be in progress."""
+
+    step: int
+    buffer: Buffer
+    copied: Future[None]
+    at: float
+    """The Unix time at which the snapshot was taken."""
+
+    def is_sealed(self) -> bool:
+        """Wait for the background copy, and return whether the snapshot is complete and valid."""
+        try:
+            self.copied.result()
+        except CheckpointError:
+            return False
+        return True
+
+    def read(self) -> tuple[Part, ReadChunk]:
+        if not self.is_sealed() or (held := self.buffer.slot.read_sealed()) is None:
+            raise CheckpointError("the state changed while it was copied")
+        return held.metadata.part, held.read
+
+
+class BufferPool:
+    """Applies the decisions of the ``Schedule`` to one rank's buffers and their mirrors.
+
+    Attributes:
+        schedule: refers to the buffers by their index in ``buffers``. It has none until ``start``.
+        mirroring: None while the job cannot mirror its snapshots.
+        newest: the newest snapshot that is known to be complete on this rank.
+    """
+
+    def __init__(
+        self, memory: SnapshotMemory, ranks: RankGroup, options: CheckpointOptions, overhead: float
+    ) -> None:
+        self._memory, self._ranks, self._options, self._overhead = memory, ranks, options, overhead
+        self.buffers = memory.buffers
+        self.schedule = Schedule([], 0, options.checkpoint_every, time.monotonic())
+        self.mirroring: Mirroring | None = None
+        self.newest: SnapshotHandle | None = None
+        self._resumed_slot: Slot | None = None
+        """The slot that this rank has resumed from, until a step completes."""
+
+    def record_resume(self, slot: Slot) -> None:
+        """Count an attempt to resume from ``slot``, so that a snapshot that causes crashes is skipped."""
+        slot.resumes += 1
+        self._resumed_slot = slot
+
+    def record_step(self) -> None:
+        """Reset the count of ``record_resume``, because a completed step shows that the snapshot works."""
+        if self._resumed_slot is not None:
+            self._resumed_slot.resumes = 0
+            self._resumed_slot = None
+
+    def start_mirroring(
+        self, resumed: Resumed | None, mirrors: list[Snapshot] | None, *, is_only_replica: bool
+    ) -> Buffer | None:
+        """Set up mirroring if the job can use it. Collective.
+
+        Returns the buffer whose snapshot still has mirrors from before the restart, if there is one.
+        """
+        memory = self._memory
+        if memory.mirror_link is None:
+            return None
+        mirroring = Mirroring(memory.mirror_link, self._ranks, memory.nodes)
+        step = resumed.reader.part.step if resumed and resumed.slot else -1
+        not_newer = [each for each in snapshots_in(memory.slots) if each.step <= step]
+        kept = mirroring.find_mirrored(not_newer, mirrors)
+        is_wanted = is_only_replica and self._options.num_buffers(survives_restart=True) > 1
+        if not mirroring.pair(memory.session, kept, is_wanted=is_wanted):
+            return None
+        self.mirroring = mirroring
+        slot = kept.by_rank[self._ranks.rank].slot if kept else None
+        return next((each for each in self.buffers if each.slot is slot), None)
+
+    def start(self, resumed: Resumed | None, mirrored: Buffer | None, checkpoint_age_s: float) -> None:
+        """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
+        survives_restart = self._memory.link is not None
+        importance = [(each.slot is self._resumed_slot, each is mirrored) for each in self.buffers]
+        order = sorted(range(len(self.buffers)), key=importance.__getitem__)
+        num_unused = len(order) - self._options.num_buffers(survives_restart)
+        for index in order[:num_unused]:
+            self.buffers[index].release()
+        if resumed is not None and resumed.slot is not None and num_unused < len(order):
+            copied: Future[None] = Future()
+            copied.set_result(None)
+            self.newest = SnapshotHandle(
+                resumed.reader.part.step, self.buffers[order[-1]], copied, time.time()
+            )
+        self.schedule = Schedule(
+            order[num_unused:],
+            self._options.snapshot_every if survives_restart else 0,
+            self._options.checkpoint_every,
+            time.monotonic() - checkpoint_age_s,
+            spare=order[0] if self.mirroring else None,
+            mirrored=self.buffers.index(mirrored) if mirrored else None,
+            overhead=self._overhead,
+        )
+
+    def apply(self, agreed: Vote, decision: Plan) -> Buffer | None:
+        """Free the memory that the ranks have decided to free. Return the buffer for a snapshot, if due."""
+        if self.mirroring is not None:
+            self.mirroring.observe(agreed)
+            if decision.drop_mirrors:
+                self.mirroring.drop()
+                self.mirroring = None
+        if decision.buffer_to_release is not None:
+            self._release_unused()
+            if self._ranks.rank == 0:
+                _warn_of_memory_shortage(len(self.schedule.buffers), dropped_mirrors=decision.drop_mirrors)
+        return None if decision.copy_to is None else self.buffers[decision.copy_to]
+
+    def newest_at(self, step: int | None) -> SnapshotHandle | None:
+        """Return the newest snapshot if it is of ``step``."""
+        return self.newest if self.newest is not None and self.newest.step == step else None
+
+    def read_newest(self) -> SealedSlot | None:
+        """Find the newest complete snapshot in the buffers themselves. Unlike ``newest``, thread-safe."""
+        complete = filter(None, (buffer.slot.read_sealed() for buffer in self.buffers))
+        return max(complete, key=lambda each: each.metadata.part.step, default=None)
+
+    def clear(self, buffer: Buffer) -> None:
+        """Drop the snapshot in ``buffer``, but keep its memory."""
+        if self.newest is not None and self.newest.buffer is buffer:
+            self.newest = None
+        buffer.slot.clear()
+
+    def clear_all(self) -> None:
+        """Drop all snapshots, but keep their memory."""
+        self.newest = self._resumed_slot = None
+        for buffer in self.buffers:
+            buffer.slot.clear()
+
+    def release_all(self) -> None:
+        """Free the memory of all snapshots, and of the mirrors that this node holds."""
+        self.newest = None
+        if self.mirroring is not None:
+            self.mirroring.drop()
+        for buffer in self.buffers:
+            buffer.release()
+
+    def _release_unused(self) -> None:
+        kept = [self.buffers[index] for index in self.schedule.buffers]
+        for buffer in self.buffers:
+            if buffer not in kept:
+                buffer.release()
+        if self.newest is not None and self.newest.buffer not in kept:
+            self.newest = None
+
+
+def _warn_of_memory_shortage(num_buffers: int, *, dropped_mirrors: bool) -> None:
+    if dropped_mirrors:
+        _log.warning("Memory is short: snapshots are no longer mirrored to another node, %s", CONSEQUENCE)
+        return
+    effects = {0: "so each checkpoint pauses training", 1: "so a failure during a copy loses it"}
+    effect = effects.get(num_buffers, "which is fewer than requested")
+    _log.warning("Memory is short: keeping %d snapshots in memory, %s", num_buffers, effect)

@@ -1,0 +1,94 @@
+"""The all-reduce in which the ranks agree, after each step, whether to snapshot, checkpoint or stop."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
+from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.snapshots.schedule import Plan, Vote
+
+COMPARE_FIRST, COMPARE_EVERY = 8, 101
+"""The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
+
+
+class Voter:
+    """Casts one rank's votes. In each step, every rank calls one ``vote`` method, and later ``result``.
+
+    Attributes:
+        serial: the number of the last vote on a committed step, or 0. It is the same on all ranks.
+    """
+
+    def __init__(
+        self, ranks: RankGroup, pool: BufferPool, writes: DiskWrites, keep_every: int | None
+    ) -> None:
+        self._ranks, self._pool, self._writes, self._keep_every = ranks, pool, writes, keep_every
+        self.serial = 0
+        self._num_votes = 0
+        self._await_votes: Callable[[], list[int]] | None = None
+        self._failures = Vote()
+        """How this rank's last snapshot has failed. Its votes report that until a decision is made."""
+
+    @property
+    def is_voting(self) -> bool:
+        return self._await_votes is not None
+
+    @property
+    def is_comparison_due(self) -> bool:
+        """Whether the periodic comparison of replicated tensors falls on this step."""
+        return self._num_votes <= COMPARE_FIRST or self._num_votes % COMPARE_EVERY == 0
+
+    def record_failed_copy(self) -> None:
+        self._failures = self._failures._replace(copy_failed=True)
+
+    def record_lack_of_memory(self) -> None:
+        self._failures = self._failures._replace(lacks_memory=True)
+
+    def vote_committed(self, step: int, *, is_writer: bool, wants_stop: bool, needs_mirror: bool) -> None:
+        """Vote after a successful step. The copy of the previous snapshot must have ended."""
+        schedule, mirroring = self._pool.schedule, self._pool.mirroring
+        if self._keep_every and step % self._keep_every == 0:
+            schedule.request_checkpoint()
+        timing = schedule.vote(step, time.monotonic(), is_writer=is_writer)
+        vote = self._failures._replace(
+            skip_snapshot=timing.skip_snapshot,
+            wants_checkpoint=timing.wants_checkpoint,
+            is_writing=self.is_writing(),
+            wants_stop=wants_stop,
+        )
+        if mirroring is not None:
+            vote = mirroring.vote(vote._replace(needs_mirror=needs_mirror), time.monotonic())
+        self.serial = self._num_votes + 1
+        self._cast(vote)
+
+    def vote_discarded(self) -> None:
+        self._cast(Vote(is_discarded=True))
+
+    def vote_withheld(self, *, wants_stop: bool) -> None:
+        """Vote after a committed step whose state must not be saved."""
+        self._cast(Vote(wants_stop=wants_stop, is_withheld=True))
+
+    def wait(self) -> None:
+        """Block until all ranks have voted, if a vote is in progress. ``result`` still returns it."""
+        if self._await_votes is not None:
+            self._await_votes()
+
+    def result(self) -> Vote | None:
+        """End the vote. Return the logical OR of all ranks' votes, or None if there was no vote."""
+        await_votes, self._await_votes = self._await_votes, None
+        return None if await_votes is None else Vote(*map(bool, await_votes()))
+
+    def decide(self, agreed: Vote) -> Plan:
+        """Return what all ranks do now, given the ``result`` for a step that may be saved."""
+        self._failures = Vote()
+        return self._pool.schedule.decide(agreed)
+
+    def is_writing(self) -> bool:
+        """Return whether this rank is writing a checkpoint. If the last write failed, schedule a retry."""
+        return self._writes.is_writing(on_failure=lambda: self._pool.schedule.write_failed(time.monotonic()))
+
+    def _cast(self, vote: Vote) -> None:
+        self._num_votes += 1
+        self._await_votes = self._ranks.begin_max(vote)
