@@ -1,4 +1,4 @@
-"""Marker files with which a node announces that it is writing its snapshots to disk.
+"""Handover markers: files with which a node announces that it is writing its snapshots to disk.
 
 A node that leaves a job may hold the only copy of its shard. It creates its marker before the other nodes
 learn that it has left, so that they wait for the shard instead of resuming from an older checkpoint.

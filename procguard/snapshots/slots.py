@@ -1,9 +1,9 @@
-"""Shared-memory buffers for snapshots (in-memory checkpoints) that survive a trainer crash.
+"""Shared-memory buffers for snapshots (in-memory checkpoints) that survive a worker crash.
 
-Each buffer, called a *slot*, is a memfd that both the trainer and the ``procguard-run`` agent hold open. It
+Each buffer, called a *slot*, is a memfd that both the worker and the snapshot server hold open. It
 stores one rank's *part* of a snapshot: a header page, the tensor shards (*chunks*), and a JSON index.
 
-To fill a slot, the trainer clears the header, copies the data, and then writes a new header to *seal* the
+To fill a slot, the worker clears the header, copies the data, and then writes a new header to *seal* the
 slot. An unsealed slot counts as empty, so a crash during the copy cannot leave a corrupt snapshot.
 """
 
@@ -38,11 +38,11 @@ _RESUMES = struct.Struct("<Q")
 
 
 class Overwritten(CheckpointError):
-    """The trainer reused a slot while it was being read."""
+    """The worker reused a slot while it was being read."""
 
 
 class Index(msgspec.Struct, frozen=True):
-    """A slot's metadata, including the settings that the agent needs to write it out as a checkpoint."""
+    """A slot's metadata, including the settings that the server needs to write it out as a checkpoint."""
 
     part: Part
     neighbors: tuple[int, ...]
@@ -53,7 +53,7 @@ class Index(msgspec.Struct, frozen=True):
     original_chunks: tuple[Chunk, ...] = ()
     """In a mirror that omits spare chunks, all chunks of the slot that it was copied from."""
     needs_every_rank: bool = False
-    """Whether no rank may resume with another rank's generators, buffers and data position."""
+    """Whether no rank may resume with another rank's RNG state, buffers and data position."""
 
 
 class Slot:
@@ -198,14 +198,14 @@ class Snapshot(NamedTuple):
 
 
 def session_of(snapshot: str) -> str:
-    """Return the part of a snapshot's name that identifies one start of one replica's trainers."""
+    """Return the part of a snapshot's name that identifies one start of one replica's workers."""
     return snapshot.partition("-")[0]
 
 
 def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
     """Return the snapshots that all ranks of this node completed, newest first.
 
-    Snapshots that are suspected of crashing the trainer come last.
+    Snapshots that are suspected of crashing the worker come last.
     """
     found: dict[tuple[str, int], dict[int, SealedSlot]] = {}
     for held in filter(None, (slot.read_sealed() for slot in slots)):

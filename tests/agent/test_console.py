@@ -277,9 +277,9 @@ def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
 
 def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     script = (
-        "import logging, os, procguard.snapshots.keeper as keeper\n"
+        "import logging, os, procguard.snapshots.server.writer as writer\n"
         "for _ in range(2):\n"
-        "    logging.getLogger(keeper.__name__).warning('Saved in %d ms', os.getpid())\n"
+        "    logging.getLogger(writer.__name__).warning('Saved in %d ms', os.getpid())\n"
     )
     job = start(script + WORKER, *REPLICAS).wait_until_ready(4)
     job.finish()

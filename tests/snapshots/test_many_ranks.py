@@ -17,11 +17,14 @@ from msgspec.structs import replace
 
 from benchmarks.many_ranks import first_rank_operations, part_of
 from procguard.errors import CheckpointError
-from procguard.snapshots import activity, keeper, summaries
+from procguard.snapshots import activity, summaries
 from procguard.snapshots import directory as directory_module
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.layouts import STAGING
+from procguard.snapshots.server.client import SnapshotClient
+from procguard.snapshots.server.core import SnapshotServer
+from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 from procguard.snapshots.storage.locations import locate
 from tests.cli.test_checkpoints import run
 from tests.harness.waiting import DEADLINE_S, until
@@ -144,12 +147,12 @@ def test_the_launcher_completes_the_last_checkpoint_of_a_finished_job(tmp_path, 
     directory, part = stage(str(tmp_path))
     directory.publish(part, 1)
     with (
-        closing(keeper.SnapshotKeeper()) as launcher,
-        closing(keeper.KeeperLink(launcher.environment[keeper.SOCKET_ENV_VAR])) as trainer,
+        closing(SnapshotServer()) as launcher,
+        closing(SnapshotClient(launcher.environment[SOCKET_ENV_VAR])) as trainer,
     ):
         trainer.announce_directory(tmp_path)
         trainer.announce_finish(1)
-        until(lambda: launcher._finished)
+        until(lambda: launcher._writer._finished_steps)
         assert directory.lacks_dcp_files(1)
     assert not directory.lacks_dcp_files(1)
 

@@ -13,8 +13,9 @@ import pytest
 pytest.importorskip("torch")
 
 from procguard.errors import UsageError
-from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.server.core import SnapshotServer
+from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 from procguard.snapshots.storage.locations import locate
 from tests.adapters.torch.checkpointing.runs import assert_equals_reference
 from tests.adapters.torch.checkpointing.test_one_process import Crash, assert_same, crash_at, train
@@ -73,8 +74,8 @@ def test_a_job_resumes_exactly_from_a_bucket_and_stock_dcp_reads_a_download(url,
 
 @pytest.mark.integration
 def test_the_launcher_writes_the_last_snapshot_of_a_crashed_trainer_to_a_bucket(url, monkeypatch):
-    with closing(keeper.SnapshotKeeper()) as launcher, monkeypatch.context() as patch:
-        patch.setenv(keeper.SOCKET_ENV_VAR, launcher.environment[keeper.SOCKET_ENV_VAR])
+    with closing(SnapshotServer()) as launcher, monkeypatch.context() as patch:
+        patch.setenv(SOCKET_ENV_VAR, launcher.environment[SOCKET_ENV_VAR])
         with pytest.raises(Crash):
             train(url, 9, after_step=crash_at(5), snapshot_every=1)
         assert steps(url) == []

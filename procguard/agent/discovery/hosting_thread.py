@@ -33,7 +33,7 @@ from procguard.errors import ProcGuardError, UsageError
 from procguard.lighthouse.lease import append_lease, free_space, read_lease, reserve_space
 from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder
-from procguard.snapshots.keeper import READY_SUFFIX
+from procguard.snapshots.server.messages import READY_SUFFIX
 from procguard.snapshots.storage.failures import may_pass
 from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 from procguard.system.files import replace_file

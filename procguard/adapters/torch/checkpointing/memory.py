@@ -7,18 +7,17 @@ Otherwise, the process allocates one buffer, which it uses only to write checkpo
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from uuid import uuid4
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer
 from procguard.adapters.torch.groups.rank_group import RankGroup
-from procguard.env import TrainerSettings, Variable
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
-from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.mirrors.link import MirrorLink
+from procguard.snapshots.server.client import SnapshotClient, socket_path
 from procguard.snapshots.slots import Slot, Snapshot, snapshots_in
 
 _log = logging.getLogger(__name__)
@@ -85,13 +84,12 @@ class SnapshotMemory:
 
 def _connect(
     directory: CheckpointDirectory, resources: ExitStack
-) -> tuple[keeper.KeeperLink | None, MirrorLink | None]:
+) -> tuple[SnapshotClient | None, MirrorLink | None]:
     """Connect to this node's snapshot server, if there is one."""
-    path = Variable(keeper.SOCKET_ENV_VAR, str).read(os.environ)
-    if not isinstance(path, str):
+    if (path := socket_path()) is None:
         return None, None
     try:
-        link = resources.enter_context(closing(keeper.KeeperLink(path)))
+        link = resources.enter_context(closing(SnapshotClient(path)))
     except OSError as error:
         _log.warning(
             "The launcher's snapshots are unavailable, and none will outlive this process: %s", error

@@ -40,13 +40,15 @@ NO_MIRRORS = {"PROCGUARD_MIRRORS": 0}
 
 
 def lose(node):
-    node._slots.clear()
-    for each in node._mirrors.values():
+    node._store._slots.clear()
+    for each in node._store._mirrors.values():
         each.close()
 
 
 def mirrored_steps(node):
-    return [each.step for mirrors in node._mirrors.values() for each in snapshots_in(mirrors.store.slots)]
+    return [
+        each.step for mirrors in node._store._mirrors.values() for each in snapshots_in(mirrors.store.slots)
+    ]
 
 
 def train_until_hung(runs, *words, keepers, holder, **options):
@@ -68,7 +70,7 @@ def train_until_hung(runs, *words, keepers, holder, **options):
 )
 def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper, words, has_spare):
     lost, survivor = make_keeper(), make_keeper()
-    survivor._save = lambda *_: None  # leaves the mirror to the resuming ranks
+    survivor._writer._save = lambda *_: None  # leaves the mirror to the resuming ranks
     keepers = [lost] * (2 if words == FSDP else 1) + [survivor] * 2  # prepare()'s batch needs three ranks
     mirrored = train_until_hung(runs, *words, keepers=keepers, holder=survivor)
     lose(lost)
@@ -84,13 +86,13 @@ def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_los
 ):
     keepers = [make_keeper() for _ in range(2 if words == FSDP else 4)]
     for each in keepers:
-        each._save = lambda *_: None
+        each._writer._save = lambda *_: None
     train_until_hung(runs, *words, keepers=keepers, holder=keepers[-1], snapshot_every=1)
     hang_in_first_step = ["--faults", *(f"{step}:*:hang" for step in range(1, 9))]
     for attempt in (1, 2):
         lose(keepers[0])
         keepers[0] = make_keeper()
-        keepers[0]._save = lambda *_: None
+        keepers[0]._writer._save = lambda *_: None
         for marker in runs.directory.glob("*:hang-*"):
             marker.unlink()
         runs.start(*words, *hang_in_first_step, ranks=len(keepers), keepers=keepers)
@@ -109,13 +111,13 @@ def test_a_replacement_gets_its_mirror_before_the_first_step_so_that_the_other_n
     runs, make_keeper
 ):
     keepers = [make_keeper(), make_keeper()]
-    keepers[1]._save = lambda *_: None
+    keepers[1]._writer._save = lambda *_: None
     train_until_hung(runs, *FSDP, keepers=keepers, holder=keepers[1], snapshot_every=1)
     hang_in_first_step = ["--faults", *(f"{step}:*:hang" for step in range(1, 9))]
     for lost in (0, 1):
         lose(keepers[lost])
         keepers[lost] = make_keeper()
-        keepers[lost]._save = lambda *_: None
+        keepers[lost]._writer._save = lambda *_: None
         for marker in runs.directory.glob("*:hang-*"):
             marker.unlink()
         runs.start(*FSDP, *hang_in_first_step, keepers=keepers)
@@ -130,10 +132,10 @@ def test_a_replacement_gets_its_mirror_before_the_first_step_so_that_the_other_n
 
 def test_the_steps_of_an_abandoned_attempt_are_not_reported_as_lost_again(runs, make_keeper):
     lost, survivor = make_keeper(), make_keeper()
-    survivor._save = lambda *_: None
+    survivor._writer._save = lambda *_: None
     train_until_hung(runs, *FSDP, keepers=[lost, survivor], holder=survivor, environ=NO_MIRRORS)
     lose(lost)
-    newest = snapshots_in(*survivor._slots.values())[0]
+    newest = snapshots_in(*survivor._store._slots.values())[0]
     newest.write(runs.checkpoints)  # leaves a staged part
     runs.wait(runs.start(*FSDP, "--faults=3:0:SIGKILL", ranks=1, keepers=[survivor], snapshot_every=1))
     assert f"Going back from step {newest.step} to step 0" in runs.logs()
@@ -144,7 +146,7 @@ def test_the_steps_of_an_abandoned_attempt_are_not_reported_as_lost_again(runs, 
 @pytest.mark.parametrize("change", ["nodes", "layout"])
 def test_a_mirror_that_does_not_fit_the_new_ranks_reaches_them_through_the_disk(runs, make_keeper, change):
     lost, survivor, spare = make_keeper(), make_keeper(), make_keeper()
-    survivor._save = lambda *_: None
+    survivor._writer._save = lambda *_: None
     mirrored = train_until_hung(runs, *FSDP, keepers=[lost, lost, survivor, survivor], holder=survivor)
     lose(lost)
     keepers = [spare, make_keeper() if change == "nodes" else spare, survivor, survivor]
@@ -181,7 +183,7 @@ def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollbac
     keepers = lost, survivor = [make_keeper(), make_keeper()]
     assert train_until_hung(runs, *FSDP, keepers=keepers, holder=survivor, snapshot_every=1) == 0
     assert "no longer mirrored to another node, so a lost node takes the job back" in runs.logs()
-    assert [each.step for each in snapshots_in(*survivor._slots.values())] == [7, 6, 5]
+    assert [each.step for each in snapshots_in(*survivor._store._slots.values())] == [7, 6, 5]
     lose(lost)
     runs.run(*FSDP, ranks=1, keepers=[survivor])
     assert "Going back from step 7 to step 0" in runs.logs()

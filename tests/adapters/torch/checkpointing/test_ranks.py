@@ -24,8 +24,9 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from benchmarks.fleet import lighthouse
 from procguard.main import main
-from procguard.snapshots import keeper
-from procguard.snapshots.keeper import SnapshotKeeper
+from procguard.snapshots.server import writer
+from procguard.snapshots.server.core import SnapshotServer
+from procguard.snapshots.slots import snapshots_in
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import Runs, exported
 from tests.adapters.torch.jobs import require_fsdp2
@@ -56,9 +57,9 @@ def runs(forkserver, tmp_path):
 @pytest.fixture
 def make_keeper(monkeypatch):
     """Yield a function that creates the snapshot keeper of one node."""
-    monkeypatch.setattr(keeper, "GRACE_S", 0.1)
+    monkeypatch.setattr(writer, "GRACE_S", 0.1)
     with ExitStack() as stack:
-        yield lambda: stack.enter_context(closing(SnapshotKeeper()))
+        yield lambda: stack.enter_context(closing(SnapshotServer()))
 
 
 @pytest.mark.sample(1)
@@ -249,8 +250,8 @@ def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_
         return sum(chunk.length for chunk in chunks if chunk.key.startswith(("model.", "optimizer.")))
 
     for each in (first, second):
-        (slots,) = each._slots.values()
-        assert model_and_optimizer_bytes(keeper.snapshots_in(slots)[0].parts) == size
+        (slots,) = each._store._slots.values()
+        assert model_and_optimizer_bytes(snapshots_in(slots)[0].parts) == size
     first.close()
     second.close()
     assert model_and_optimizer_bytes(runs.checkpoints.read(runs.checkpoints.steps()[0])[0]) == size
@@ -266,7 +267,7 @@ def test_without_mirrors_after_losing_a_node_a_replicated_model_resumes_from_a_s
     survivor, lost = make_keeper(), make_keeper()
     job = {"keepers": [survivor, lost], "environ": {"PROCGUARD_MIRRORS": 0}}
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", **job, snapshot_every=1))
-    lost._slots.clear()
+    lost._store._slots.clear()
     runs.run(*mode, keepers=[make_keeper(), survivor], snapshot_every=1)
     assert min_resume_step <= runs.starts()[2] <= max_resume_step
     assert runs.logs().count("generators of rank 1 were not saved") == (0 if mode else 1)

@@ -1,4 +1,4 @@
-"""The snapshot keepers of several nodes: mirrors, lost nodes, and handovers. No trainer runs."""
+"""The snapshot servers of several nodes: mirrors, lost nodes, and handovers. No trainer runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 from msgspec.structs import replace
 
-from procguard.snapshots import handover, keeper
+from procguard.snapshots import handover
 from procguard.snapshots.dcp_files import data_file
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part
@@ -19,6 +19,10 @@ from procguard.snapshots.mirrors import service, store, transfer
 from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.mirrors.schedule import targets
 from procguard.snapshots.mirrors.transfer import Hello, Offer, Reply
+from procguard.snapshots.server import writer
+from procguard.snapshots.server.client import SnapshotClient
+from procguard.snapshots.server.core import SnapshotServer
+from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 from procguard.snapshots.slots import DATA_START, Index, snapshots_in
 from tests.harness.waiting import until
 
@@ -26,18 +30,18 @@ SIZE = 3 << 19
 
 
 class Node:
-    """A keeper, and what the node's only rank would tell it."""
+    """A server, and what the node's only rank would tell it."""
 
     def __init__(self, stack, directory, rank, size):
         self.rank, self.size, self.data = rank, size, {}
-        self.keeper = stack.enter_context(closing(keeper.SnapshotKeeper()))
-        path = self.keeper.environment[keeper.SOCKET_ENV_VAR]
-        self.trainer = stack.enter_context(closing(keeper.KeeperLink(path)))
+        self.server = stack.enter_context(closing(SnapshotServer()))
+        path = self.server.environment[SOCKET_ENV_VAR]
+        self.trainer = stack.enter_context(closing(SnapshotClient(path)))
         (slots,) = self.trainer.slots(directory, 1, lambda: None)
         self.slots = [stack.enter_context(closing(each)) for each in slots]
         self.link = stack.enter_context(closing(MirrorLink(path, directory)))
         self.peer = self.link.listen("127.0.0.1", [rank])
-        (self.service,) = self.keeper._mirrors.values()
+        (self.service,) = self.server._store._mirrors.values()
 
     def snapshot(self, step):
         """Seal a shard, which follows a replicated tensor that another node would write."""
@@ -58,14 +62,14 @@ class Node:
         return [each.step for each in snapshots_in(self.service.store.slots)]
 
     def lose(self):
-        self.keeper._slots.clear()
+        self.server._store._slots.clear()
         self.service.close()
 
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    monkeypatch.setattr(keeper, "GRACE_S", 0.1)
-    monkeypatch.setattr(keeper, "OTHER_WRITER_S", 0.01)
+    monkeypatch.setattr(writer, "GRACE_S", 0.1)
+    monkeypatch.setattr(writer, "OTHER_WRITER_S", 0.01)
     monkeypatch.setattr(service, "HEARTBEAT_S", 0.02)
 
     def start(size):
@@ -104,53 +108,53 @@ def test_the_survivors_of_a_lost_node_write_a_complete_checkpoint_without_their_
 def test_the_mirrored_step_is_saved_without_delay_and_a_replaced_node_adds_no_newer_one(
     start, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(keeper, "OTHER_WRITER_S", 1e6)
+    monkeypatch.setattr(writer, "OTHER_WRITER_S", 1e6)
     nodes = survivor, thawed = start(2)
     for node in nodes:
         assert not node.mirror(7).error
         node.snapshot(8)
-    assert not survivor.keeper.is_mirror_saved
+    assert not survivor.server.is_mirror_saved
     for node in nodes:
-        node.keeper.save([thawed.rank])
-        until(lambda node=node: node.keeper.is_mirror_saved)
+        node.server.save([thawed.rank])
+        until(lambda node=node: node.server.is_mirror_saved)
     directory = CheckpointDirectory(tmp_path)
     assert (directory.steps(), directory.staged_ranks(8, "session-8")) == ([7], set())
     assert not thawed.mirror(9, keep=7).error
-    assert not survivor.keeper.is_mirror_saved
+    assert not survivor.server.is_mirror_saved
 
 
 def test_the_mirrored_step_includes_earlier_trainings_and_outlasts_a_restart(start):
     sender, holder = start(2)
     assert not sender.mirror(7).error
     holder.trainer.announce_earlier_steps(100)
-    until(lambda: holder.keeper.mirrored_step == 107)
+    until(lambda: holder.server.mirrored_step == 107)
     holder.link.pair("next", [0], "session-7", sender.peer)
-    assert holder.keeper.mirrored_step == 107
+    assert holder.server.mirrored_step == 107
     holder.link.pair("last", [0], "", sender.peer)
-    assert holder.keeper.mirrored_step is None
+    assert holder.server.mirrored_step is None
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_a_keeper_that_cannot_save_knows_the_step_of_a_relaunch(start, tmp_path, monkeypatch, is_full):
+def test_a_server_that_cannot_save_knows_the_step_of_a_relaunch(start, tmp_path, monkeypatch, is_full):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     (node,) = start(1)
     node.snapshot(7)
-    node.keeper.save()
+    node.server.save()
     until(CheckpointDirectory(tmp_path).steps)
     node.snapshot(8)
     if is_full:
         monkeypatch.setattr(CheckpointDirectory, "stage", fail)
-    node.keeper.close()
-    assert node.keeper.relaunch_step == (7 if is_full else None)
+    node.server.close()
+    assert node.server.relaunch_step == (7 if is_full else None)
 
 
 def test_a_restart_with_a_new_directory_is_reported_and_the_old_state_is_saved(start, tmp_path, caplog):
     (node,) = start(1)
     node.snapshot(7)
-    node.keeper.before_workers_stop(is_final=False)
-    with closing(keeper.KeeperLink(node.keeper.environment[keeper.SOCKET_ENV_VAR])) as restarted:
+    node.server.before_workers_stop(is_final=False)
+    with closing(SnapshotClient(node.server.environment[SOCKET_ENV_VAR])) as restarted:
         restarted.announce_directory(tmp_path / "new")
         until(lambda: CheckpointDirectory(tmp_path).steps() == [7] and not snapshots_in(node.slots))
     assert f"does not resume from step 7, which is saved in {tmp_path}." in caplog.text
@@ -202,7 +206,7 @@ def is_closed(connection):
     ],
     ids=["token", "watch token", "session", "rank", "negative size", "index size", "message size"],
 )
-def test_a_keeper_closes_an_invalid_connection_and_keeps_working(start, token, hello, offer):
+def test_a_server_closes_an_invalid_connection_and_keeps_working(start, token, hello, offer):
     source, target = start(2)
     with transfer.connect(replace(target.peer, token=token or target.peer.token), hello) as connection:
         with suppress(ConnectionError):
@@ -237,7 +241,7 @@ def test_a_leaving_node_is_announced_until_its_part_is_written(start, tmp_path, 
     (_, leaving), directory, disk = start(2), CheckpointDirectory(tmp_path), threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: disk.wait(60))
     leaving.snapshot(7)
-    leaving.keeper.before_leaving()
+    leaving.server.before_leaving()
     assert [(each.step, each.ranks) for each in handover.markers(directory).values()] == [(7, (1,))]
     disk.set()
     assert handover.await_handovers(directory, lambda _: True, lambda: False)
@@ -269,13 +273,13 @@ def test_closing_waits_for_an_earlier_write_that_outlasts_the_final_one(start, t
     monkeypatch.setattr(CheckpointDirectory, "stage", stage_slowly_once)
     node.snapshot(7)
     if cause == "save":
-        node.keeper.save()
+        node.server.save()
     else:
-        node.keeper.before_workers_stop(is_final=False)
-        with closing(keeper.KeeperLink(node.keeper.environment[keeper.SOCKET_ENV_VAR])) as restarted:
+        node.server.before_workers_stop(is_final=False)
+        with closing(SnapshotClient(node.server.environment[SOCKET_ENV_VAR])) as restarted:
             restarted.announce_directory(tmp_path / "new")
     until(lambda: slow)
-    node.keeper.close()
+    node.server.close()
     outcome = slow[0].is_alive(), handover.markers(directory), directory.steps()
     closed.set()
     assert outcome == (False, {}, [7])

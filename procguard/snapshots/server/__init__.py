@@ -1,0 +1,5 @@
+"""The snapshot server, which keeps a node's snapshots when its workers crash, and writes them to disk.
+
+The server runs in ``procguard-run``. ``core`` accepts the workers' connections, ``store`` owns the shared
+memory, and ``writer`` saves it. Workers use ``client``, and ``messages`` defines what the two sides send.
+"""

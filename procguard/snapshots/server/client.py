@@ -1,0 +1,115 @@
+"""A worker's connection to the snapshot server of its node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from procguard.env import DIRECTORY_REPORT, Variable
+from procguard.errors import ProtocolError
+from procguard.snapshots import channel
+from procguard.snapshots.handover import STALL_S
+from procguard.snapshots.server import messages
+from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate, WorkerUpdate
+from procguard.snapshots.slots import Slot
+from procguard.snapshots.storage.locations import Location
+from procguard.system.threads import start_thread
+
+POLL_S = 0.05
+
+_log = logging.getLogger(__name__)
+
+
+class SnapshotClient:
+    """The constructor, ``slots`` and ``announce_directory`` raise ``OSError`` if the server is unreachable.
+
+    Attributes:
+        node: an ID that is the same for all clients of one server.
+        has_mirrors: whether the server can mirror snapshots.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._socket, content = channel.connect(path)
+        try:
+            greeting = messages.parse(content, Greeting)
+        except ProtocolError as error:
+            self._socket.close()
+            raise ConnectionError(str(error)) from None
+        self.node, self.has_mirrors = greeting.node, greeting.mirrors
+
+    def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
+        """Return the slots of each rank on this node.
+
+        ``on_restart`` is called on another thread when the launcher is about to restart the workers.
+        """
+        messages.send(self._socket, Request(str(directory), ranks))
+        slots = [[Slot(each) for each in channel.receive(self._socket)[1]] for _ in range(ranks)]
+        self._socket.settimeout(None)
+        start_thread("procguard-snapshot-client", self._listen, on_restart)
+        return slots
+
+    def announce_directory(self, directory: Location) -> None:
+        messages.send(self._socket, Request(str(directory), ranks=0))
+
+    def request_save(self, is_wanted: bool) -> None:
+        """Have the launcher write this node's newest snapshot to disk, or withdraw that request."""
+        self._update(WorkerUpdate(save=is_wanted))
+
+    def announce_earlier_steps(self, steps: int) -> None:
+        """Tell the launcher by how much the steps that this worker reports exceed its snapshots' steps."""
+        self._update(WorkerUpdate(earlier=steps))
+
+    def announce_finish(self, step: int) -> None:
+        """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
+        self._update(WorkerUpdate(finished=step))
+
+    def announce_stop(self) -> None:
+        """Tell the launcher that this worker is exiting on request and must not be restarted."""
+        self._update(WorkerUpdate(stopped=True))
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
+
+    def _update(self, update: WorkerUpdate) -> None:
+        with suppress(OSError):  # training does not depend on the launcher
+            messages.send(self._socket, update)
+
+    def _listen(self, on_restart: Callable[[], None]) -> None:
+        with suppress(OSError):
+            while True:
+                try:
+                    update = messages.receive(self._socket, ServerUpdate)
+                except ProtocolError as error:
+                    _log.warning("Ignoring a message from the launcher's snapshot server: %s", error)
+                    continue
+                if update.restart:
+                    on_restart()
+
+
+def socket_path() -> str | None:
+    """Return the address of this node's snapshot server, or None if no launcher provides one."""
+    path = Variable(messages.SOCKET_ENV_VAR, str).read(os.environ)
+    return path if isinstance(path, str) else None
+
+
+def announce_directory(directory: Location) -> None:
+    """Tell this worker's launcher, if it has one, which checkpoint directory the job uses.
+
+    Then wait until the launcher has read the lease there. A replaced node 0 could otherwise train with its
+    own lighthouse, although the job has moved to another.
+    """
+    if (path := socket_path()) is None:
+        return
+    with suppress(OSError), closing(SnapshotClient(path)) as client:
+        client.announce_directory(directory)
+        if isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
+            ready, deadline = report.with_suffix(messages.READY_SUFFIX), time.monotonic() + STALL_S
+            while report.parent.exists() and not ready.exists() and time.monotonic() < deadline:
+                time.sleep(POLL_S)

@@ -1,0 +1,209 @@
+"""Accepts the workers' connections, and passes their requests to the store and the writer.
+
+A malformed message or a bug is logged, and never affects the snapshots that the server holds. If it prevents
+the reply to a ``Request``, the server closes the connection, so that the worker fails instead of waiting.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+from collections.abc import Collection
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory, gettempdir
+from uuid import uuid4
+
+from procguard.env import DIRECTORY_REPORT
+from procguard.errors import ProtocolError, UsageError
+from procguard.snapshots import channel
+from procguard.snapshots.server import messages
+from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate, WorkerUpdate
+from procguard.snapshots.server.store import SnapshotStore
+from procguard.snapshots.server.writer import SnapshotWriter, logging_bugs
+from procguard.snapshots.storage.locations import Location, locate
+from procguard.system.logs import once_per_console
+from procguard.system.threads import start_thread
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class SnapshotServer:
+    """Serves snapshot memory to the workers on this node. It allocates none until a worker connects.
+
+    Attributes:
+        stop_requested: becomes True when a worker reports that it is exiting on request.
+    """
+
+    def __init__(self) -> None:
+        self.stop_requested = False
+        self._store = SnapshotStore()
+        self._writer = SnapshotWriter(self._store)
+        self._node = uuid4().hex
+        self._connections: set[socket.socket] = set()
+        self._report = DIRECTORY_REPORT.read(os.environ)
+        """The file in which the launcher expects the checkpoint directory. None once it is written."""
+        self._report_lock = threading.Lock()
+        self._socket_path, self._socket_resources = "", ExitStack()
+        self._listen()
+
+    # --- for the launcher ---------------------------------------------------------------------------
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment that tells workers the socket path. Recreates the socket if it was deleted."""
+        if self._socket_path and not os.path.exists(self._socket_path):
+            self._listen()
+        return {messages.SOCKET_ENV_VAR: self._socket_path}
+
+    @property
+    def mirrored_step(self) -> int | None:
+        """The step of the mirrors that this node holds for the latest training, as the launcher counts."""
+        return self._store.mirrored_step
+
+    @property
+    def is_mirror_saved(self) -> bool:
+        """Whether the mirrored step is on disk, so that losing more nodes costs no state."""
+        saved = self._writer.saved_mirror_step
+        return saved is not None and saved == self.mirrored_step
+
+    @property
+    def relaunch_step(self) -> int | None:
+        """After ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved."""
+        return self._writer.relaunch_step
+
+    def has_saved(self, *, has_stepped: bool) -> bool:
+        """Return whether a restart would resume. After a step, the state may be on disk instead."""
+        return self._store.has_saved(has_stepped=has_stepped)
+
+    def before_workers_stop(self, *, is_final: bool) -> None:
+        """Call before signaling the workers. ``is_final`` means that they will not be restarted."""
+        if is_final:
+            self._writer.begin_final_write()
+            return
+        self._store.record_restart()
+        for connection in tuple(self._connections):
+            with suppress(OSError):
+                messages.send(connection, ServerUpdate(restart=True))
+
+    def before_leaving(self) -> None:
+        """Call before the other nodes learn that this one leaves, so that they wait for its snapshot."""
+        self._writer.begin_final_write()
+        self._writer.await_announcement()
+
+    def save(self, lost: Collection[int] = ()) -> None:
+        """Start writing the newest snapshot, because training cannot continue. See ``SnapshotWriter``."""
+        self._writer.save(lost)
+
+    def close(self) -> None:
+        """Write the newest snapshot to disk unless it is already there, and free the memory."""
+        if self._writer.close():
+            self._store.close()
+        with suppress(OSError):
+            self._socket_resources.close()
+
+    # --- for the workers ----------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        resources = self._socket_resources
+        with suppress(OSError):
+            resources.close()
+        self._socket_path = ""
+        try:
+            os.makedirs(gettempdir(), 0o700, exist_ok=True)
+            path = f"{resources.enter_context(TemporaryDirectory(prefix='procguard_snapshots_'))}/socket"
+            server = resources.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            with channel.short_address(path) as address:
+                server.bind(address)
+            server.listen(socket.SOMAXCONN)
+        except OSError as error:
+            _log.warning("Snapshots will not outlive the workers: %s", error)
+            return
+        resources.callback(server.shutdown, socket.SHUT_RDWR)  # wakes accept()
+        self._socket_path = path
+        start_thread("procguard-snapshots", self._accept, server)
+
+    def _accept(self, server: socket.socket) -> None:
+        with suppress(OSError):
+            while True:
+                connection, _ = server.accept()
+                start_thread("procguard-snapshots", self._serve, connection)
+
+    def _serve(self, connection: socket.socket) -> None:
+        with connection, logging_bugs():
+            try:
+                messages.send(connection, Greeting(channel.PROTOCOL, self._node, mirrors=True))
+                self._serve_request(connection, messages.receive(connection, Request))
+            except ConnectionError:
+                pass  # the worker has exited, or has closed its client
+            except (ProtocolError, UsageError, OSError) as error:
+                _log.warning("Rejecting a worker's request to the snapshot server: %s", error)
+        self._connections.discard(connection)
+
+    def _serve_request(self, connection: socket.socket, request: Request) -> None:
+        self._report_directory(request.directory)
+        path = locate(request.directory)
+        if self._store.is_new(path):
+            with logging_bugs():
+                self._save_abandoned_directories(path)
+        mirror_service = self._store.mirror_service(path, self.save)
+        if request.mirrors:
+            mirror_service.serve_trainer(connection)
+            return
+        if request.ranks:  # the new workers resume, which writes whatever is still needed
+            mirror_service.end_session()
+            self._writer.cancel_save()
+        slots_by_rank = self._store.slots_for(path, request.ranks or 0)
+        self._connections.add(connection)
+        for slots in slots_by_rank:
+            channel.send(connection, {}, [slot.descriptor for slot in slots])
+        self._serve_updates(connection, path)
+
+    def _serve_updates(self, connection: socket.socket, path: Location) -> None:
+        """Run until the worker disconnects. An error keeps the connection, which announces restarts."""
+        while True:
+            try:
+                update = messages.receive(connection, WorkerUpdate)
+            except ProtocolError as error:
+                _log.warning("Ignoring a worker's message to the snapshot server: %s", error)
+                continue
+            with logging_bugs():
+                self._apply(update, path)
+
+    def _apply(self, update: WorkerUpdate, path: Location) -> None:
+        if update.stopped:
+            self.stop_requested = True
+        elif update.save:
+            self.save()
+        elif update.save is not None:
+            self._writer.cancel_save()
+        elif update.earlier is not None:
+            self._store.record_earlier_steps(path, update.earlier)
+        elif update.finished is not None:
+            self._writer.record_finish(path, update.finished)
+
+    def _save_abandoned_directories(self, new: Location) -> None:
+        """Report and save the state of earlier attempts, if a restarted script has chosen a new directory."""
+        for path, step in self._store.take_abandoned().items():
+            _log.warning(
+                "The restarted script uses the new checkpoint directory %s, so it does not resume from "
+                "step %d, which is saved in %s. Choose a name that is the same after a restart",
+                new,
+                step,
+                path,
+            )
+            self._writer.save_and_release(path)
+
+    def _report_directory(self, directory: str) -> None:
+        with self._report_lock:
+            if isinstance(report := self._report, Path):
+                temporary = report.with_name(f"{report.name}.{self._node}")
+                try:
+                    temporary.write_bytes(os.fsencode(directory))
+                    temporary.replace(report)
+                    self._report = None
+                except OSError as error:
+                    _log.warning("Cannot report the checkpoint directory in %s: %s", report, error)

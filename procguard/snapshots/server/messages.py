@@ -1,0 +1,96 @@
+"""The messages between a worker and its node's snapshot server.
+
+They are JSON objects on a Unix socket in a private directory. A connection carries, in this order:
+
+1. The server's ``Greeting``.
+2. The worker's ``Request``. If it asks for mirrors, ``MirrorService`` handles the rest of the connection.
+3. One empty object per requested rank, with the file descriptors of that rank's slots attached. The worker
+   then writes its snapshots to the slots directly.
+4. Any number of ``WorkerUpdate`` and ``ServerUpdate`` messages.
+
+A worker and its launcher can be one release apart. Keep the field names, and ignore unknown fields.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from procguard.errors import ProtocolError
+from procguard.snapshots import channel
+from procguard.system.decoding import resolved
+
+SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
+READY_SUFFIX = ".ready"
+"""Names the file, next to the directory report, that the launcher creates once it has read the lease."""
+LOCAL_RANKS_MAX = 4096
+
+M = TypeVar("M", bound=Struct)
+
+
+class Greeting(Struct, frozen=True):
+    protocol: int
+    node: str
+    """A random ID, with which ranks find out whether they share a node."""
+    mirrors: bool = False
+    """Whether the server can mirror snapshots."""
+
+
+class Request(Struct, frozen=True, omit_defaults=True):
+    directory: str
+    """The job's checkpoint directory."""
+    ranks: Annotated[int, Meta(ge=0, le=LOCAL_RANKS_MAX)] | None = None
+    """The number of ranks on this node that need slots. 0 only announces the directory."""
+    mirrors: bool = False
+    """Whether this connection is for mirroring. It then has no ``ranks``."""
+
+    def __post_init__(self) -> None:
+        if not self.directory or b"\0" in os.fsencode(self.directory):
+            raise ValueError(f"`directory` is not a path: {self.directory!r}")
+        if self.ranks is None and not self.mirrors:
+            raise ValueError("`ranks` is required unless `mirrors` is true")
+
+
+class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
+    """A worker sets one field per message."""
+
+    stopped: bool = False
+    """The worker is exiting because a stop was requested."""
+    save: bool | None = None
+    """True if training is blocked, so the newest snapshot should be written. False once it continues."""
+    earlier: int | None = None
+    """The number of steps of the script's earlier trainings, which the launcher's count includes."""
+    finished: int | None = None
+    """From rank 0: the job has ended normally with the checkpoint of this step."""
+
+
+class ServerUpdate(Struct, frozen=True):
+    restart: bool = False
+    """The next SIGTERM is for a restart, not a preemption."""
+
+
+def send(connection: socket.socket, message: Struct) -> None:
+    channel.send(connection, msgspec.to_builtins(message))
+
+
+def receive(connection: socket.socket, kind: type[M]) -> M:
+    """Return the next message. After a ``ProtocolError``, the connection is still usable."""
+    try:
+        content, descriptors = channel.receive(connection)
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError(f"the {kind.__name__} is not valid JSON: {error}") from None
+    for descriptor in descriptors:  # none of these messages carries any
+        os.close(descriptor)
+    return parse(content, kind)
+
+
+def parse(content: object, kind: type[M]) -> M:
+    """Convert decoded JSON to a message, or raise ``ProtocolError``."""
+    try:
+        return msgspec.convert(content, resolved(kind))
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise ProtocolError(f"the {kind.__name__} {content!r:.200} is invalid: {error}") from None

@@ -1,0 +1,106 @@
+"""Owns the shared memory of a node's snapshots, and of the mirrors that it holds for another node."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection
+
+from procguard.snapshots.mirrors.service import MirrorService
+from procguard.snapshots.slots import SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
+from procguard.snapshots.storage.locations import Location
+
+
+class SnapshotStore:
+    """Thread-safe. Each checkpoint directory has its own memory, because a script can train several times."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._slots: dict[Location, list[Slot]] = {}
+        self._mirrors: dict[Location, MirrorService] = {}
+        self._earlier_steps: dict[Location, int] = {}
+        self._in_use: set[Location] = set()
+        """The directories that the workers have used since their last restart."""
+        self._abandoned: set[Location] = set()
+        """The directories that ``take_abandoned`` has returned."""
+
+    @property
+    def paths(self) -> tuple[Location, ...]:
+        """The directories that workers have announced."""
+        return tuple(self._slots)
+
+    def is_new(self, path: Location) -> bool:
+        return path not in self._mirrors
+
+    def slots_for(self, path: Location, ranks: int) -> list[list[Slot]]:
+        """Return the slots of each local rank. A restarted worker gets the same ones as its predecessor."""
+        count = ranks * SLOTS_PER_RANK
+        with self._lock:
+            self._in_use.add(path)
+            slots = self._slots.setdefault(path, [])
+            while len(slots) < count:
+                slots.append(Slot())
+        return [slots[first : first + SLOTS_PER_RANK] for first in range(0, count, SLOTS_PER_RANK)]
+
+    def mirror_service(
+        self, path: Location, on_node_lost: Callable[[Collection[int]], None]
+    ) -> MirrorService:
+        """Return the directory's service, and create it on first use."""
+        with self._lock:
+            if path not in self._mirrors:
+                self._mirrors[path] = MirrorService(on_node_lost)
+            return self._mirrors[path]
+
+    def snapshots(self, path: Location) -> list[Snapshot]:
+        """Return this node's complete snapshots, newest first."""
+        return snapshots_in(self._slots.get(path, ()))
+
+    def mirrors(self, path: Location) -> dict[str, Snapshot]:
+        """Return the complete mirrors that this node holds, by the name of their snapshot."""
+        return {each.name: each for each in snapshots_in(self._mirrors[path].store.slots)}
+
+    def record_earlier_steps(self, path: Location, steps: int) -> None:
+        """Record that the launcher counts ``steps`` of earlier trainings before the one in ``path``."""
+        self._earlier_steps[path] = steps
+
+    @property
+    def mirrored_step(self) -> int | None:
+        """The step of the mirrors that this node holds for the latest training, as the launcher counts."""
+        for path, service in tuple(self._mirrors.items())[-1:]:
+            if (step := service.store.step) is not None:
+                return self._earlier_steps.get(path, 0) + step
+        return None
+
+    def has_saved(self, *, has_stepped: bool) -> bool:
+        """Return whether a restart would resume. After a step, the state may be on disk instead."""
+        with self._lock:
+            return any(has_stepped or snapshots_in(slots) for slots in self._slots.values() if slots)
+
+    def record_restart(self) -> None:
+        self._in_use = set()
+
+    def take_abandoned(self) -> dict[Location, int]:
+        """Return the directories with snapshots that the restarted workers do not use, with their steps.
+
+        Each directory is returned only once.
+        """
+        with self._lock:
+            unused = self._slots.keys() - self._in_use - self._abandoned
+            steps = {path: found[0].step for path in unused if (found := self.snapshots(path))}
+            self._abandoned.update(steps)
+        return steps
+
+    def release_if_unused(self, path: Location) -> None:
+        """Free the memory of a directory's snapshots, unless the workers have returned to it."""
+        with self._lock:
+            if path not in self._in_use:
+                for slot in self._slots[path]:
+                    slot.release()
+
+    def close(self) -> None:
+        """Free everything. No thread may still be reading a slot."""
+        with self._lock:
+            while self._slots:
+                for slot in self._slots.popitem()[1]:
+                    slot.close()
+            while self._mirrors:
+                self._mirrors.popitem()[1].close()

@@ -1,0 +1,303 @@
+"""Writes the snapshots of a node to disk, when its workers cannot. All writes run on background threads."""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+
+from procguard.errors import CheckpointError, ProcGuardError
+from procguard.snapshots.activity import WriterActivity
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.handover import STALL_S, Handover
+from procguard.snapshots.owners import check_owner
+from procguard.snapshots.server.store import SnapshotStore
+from procguard.snapshots.slots import Overwritten, Snapshot
+from procguard.snapshots.storage.locations import Location
+from procguard.system.logs import once_per_console
+from procguard.system.threads import start_thread
+
+GRACE_S = 3.0
+"""How long to wait for workers to exit. Also how long to wait for other nodes to finish a checkpoint."""
+ANNOUNCE_TIMEOUT_S = 5.0
+OTHER_WRITER_S = 1.0
+"""A replica that cannot train saves after other replicas have written nothing for one to two times this."""
+POLL_S = 0.05
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class _Canceled(CheckpointError):
+    """The workers are running again, or the final write has begun."""
+
+
+class SnapshotWriter:
+    """Saves the newest snapshot in three cases: ``save``, ``save_and_release`` and ``begin_final_write``.
+
+    Attributes:
+        relaunch_step: after ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved.
+        saved_mirror_step: the store's ``mirrored_step`` when a mirrored snapshot was last found on disk.
+    """
+
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self.relaunch_step: int | None = None
+        self.saved_mirror_step: int | None = None
+        self._lock = threading.Lock()
+        self._threads: list[threading.Thread] = []
+        """The threads that may still read the slots, including those whose write was canceled."""
+        self._final_thread: threading.Thread | None = None
+        self._cancel_event: threading.Event | None = None
+        """Cancels the write that ``save`` has started."""
+        self._lost_ranks: set[int] = set()
+        self._finished_steps: dict[Location, int] = {}
+        self._announced, self._closing = threading.Event(), threading.Event()
+        self._progress_at = 0.0
+
+    # --- while the launcher runs --------------------------------------------------------------------
+
+    def save(self, lost: Collection[int] = ()) -> None:
+        """Start writing the newest snapshot, because training cannot continue. Does not block.
+
+        Args:
+            lost: the ranks of nodes that the job has lost, which may include this one. If there are mirrors,
+                their step is written instead. It is the one that the survivors can complete, and a newer
+                checkpoint would keep the job from resuming from memory.
+        """
+        with self._lock:
+            self._lost_ranks.update(lost)
+            if self._cancel_event is None:
+                canceled = self._cancel_event = threading.Event()
+                self._start(self._save, canceled, bool(lost))
+
+    def cancel_save(self, *, keep_lost: bool = False) -> None:
+        """Stop the write that ``save`` has started, and forget the lost ranks unless ``keep_lost``."""
+        with self._lock:
+            if self._cancel_event is not None:
+                self._cancel_event.set()
+            self._cancel_event = None
+            if not keep_lost:
+                self._lost_ranks = set()
+
+    def save_and_release(self, path: Location) -> None:
+        """Start writing the snapshot of a directory that is no longer used, and then free its memory."""
+        with self._lock:
+            self._start(self._save_and_release, path)
+
+    def record_finish(self, path: Location, step: int) -> None:
+        """Have the final write make the checkpoint of ``step`` readable by ``dcp.load``."""
+        self._finished_steps[path] = step
+
+    def _save(self, canceled: threading.Event, is_node_lost: bool) -> None:
+        def check_canceled() -> None:
+            if canceled.is_set():
+                raise _Canceled
+
+        for directory in self._directories():
+            with _reporting_errors(directory):
+                if is_node_lost and (mirrored := self._with_mirrors(directory.path)):
+                    self._write_mirrored(directory, mirrored, check_canceled)
+                else:
+                    self._write_newest(directory, Handover(directory), check_canceled, defers=True)
+        with self._lock:
+            if self._cancel_event is canceled:
+                self._cancel_event = None
+
+    def _save_and_release(self, path: Location) -> None:
+        directory = CheckpointDirectory(path)
+        self._write_newest(directory, Handover(directory), self._record_progress)
+        with suppress(OSError):
+            if not self._unsaved(directory) and not self._closing.is_set():
+                self._store.release_if_unused(path)
+
+    # --- when the launcher exits --------------------------------------------------------------------
+
+    def begin_final_write(self) -> threading.Thread:
+        """Start the write that covers all directories, unless it has begun. No other starts afterward."""
+        with self._lock:
+            self._start(self._write_all)
+            self._final_thread = self._threads[-1]
+        self.cancel_save(keep_lost=True)
+        return self._final_thread
+
+    def await_announcement(self) -> None:
+        """Wait until the final write has created its handover markers, which other nodes wait for."""
+        self._announced.wait(ANNOUNCE_TIMEOUT_S)
+        self._announced.set()  # wait for a hung disk only once
+
+    def close(self) -> bool:
+        """Complete the final write. Returns False if a write has stalled, and so may still read the slots."""
+        self._closing.set()
+        self._record_progress()
+        final_thread = self.begin_final_write()
+        for thread in self._threads:
+            while thread.is_alive() and time.monotonic() - self._progress_at < STALL_S:
+                thread.join(POLL_S)
+        if final_thread.is_alive():
+            _log.error("Abandoning the last checkpoint: the disk made no progress for %.0f s", STALL_S)
+        return not any(thread.is_alive() for thread in self._threads)
+
+    def _write_all(self) -> None:
+        """Write the newest snapshot of each directory.
+
+        Normally, this writes once, after the workers have exited and ``close`` is called. If that takes
+        longer than ``GRACE_S``, for example because a worker is hung, it writes early and again on ``close``.
+        """
+        handovers: dict[Location, Handover] = {}
+        for directory in self._directories():
+            with logging_bugs(), suppress(OSError):  # the write reports a failing disk
+                handover = handovers[directory.path] = Handover(directory)
+                if snapshots := self._unsaved(directory):
+                    handover.announce(snapshots[0])
+        self._announced.set()
+        is_last = self._closing.wait(GRACE_S)
+        while True:
+            for directory in self._directories():
+                handover = handovers.get(directory.path) or Handover(directory)
+                self._write_newest(directory, handover, self._record_progress)
+            if is_last:
+                break
+            is_last = self._closing.wait()
+        for directory in self._directories():
+            with logging_bugs(), suppress(OSError):
+                if self._unsaved(directory):
+                    self.relaunch_step = max(directory.steps(), default=0)
+        for path, step in tuple(self._finished_steps.items()):
+            self._add_dcp_metadata(CheckpointDirectory(path), step)
+
+    def _add_dcp_metadata(self, directory: CheckpointDirectory, step: int) -> None:
+        try:
+            if step in directory.steps() and directory.lacks_dcp_files(step):
+                _log.warning("Adding the metadata for dcp.load to %s", directory.dir_of(step))
+                directory.complete(step, lambda *_: self._record_progress())
+        except (OSError, ProcGuardError) as error:
+            _log.warning(
+                "Could not add the metadata for dcp.load: %s. Run: procguard checkpoints complete %s",
+                error,
+                directory.path,
+            )
+
+    # --- writing one directory ----------------------------------------------------------------------
+
+    def _write_newest(
+        self,
+        directory: CheckpointDirectory,
+        handover: Handover,
+        check: Callable[[], None],
+        *,
+        defers: bool = False,
+    ) -> None:
+        """Write the newest snapshot. With ``defers``, first wait while other replicas are writing."""
+
+        def on_progress() -> None:
+            check()
+            handover.record_progress()
+
+        with closing(handover), _reporting_errors(directory):
+            if snapshots := self._unsaved(directory):
+                check_owner(directory.path, snapshots[0].metadata.job)
+                handover.announce(snapshots[0])
+                if defers:  # a random delay keeps the replicas from starting together
+                    idle_s = OTHER_WRITER_S * (1 + random.SystemRandom().random())
+                    _await_writers(directory, idle_s, on_progress, except_for=snapshots[0].session)
+                    snapshots = self._unsaved(directory)
+            if snapshots:
+                self._write_snapshots(directory, snapshots, on_progress)
+
+    def _write_mirrored(
+        self, directory: CheckpointDirectory, snapshots: list[Snapshot], check: Callable[[], None]
+    ) -> None:
+        """Write immediately, because some parts have only one copy left. No other replica can be writing."""
+        mirrored_step = self._store.mirrored_step
+        directory.job = snapshots[0].metadata.part.job
+        if not directory.has_step_or_later(snapshots[0].step):
+            check_owner(directory.path, snapshots[0].metadata.job)
+            self._write_snapshots(directory, snapshots, check)
+        if directory.has_step_or_later(min(each.step for each in snapshots)):
+            self.saved_mirror_step = mirrored_step
+
+    def _write_snapshots(
+        self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
+    ) -> None:
+        held = self._store.mirrors(directory.path)
+        mirrors = [held[each.name] for each in snapshots if each.name in held]
+        of_lost_nodes = [each for each in mirrors if self._lost_ranks.issuperset(each.by_rank)]
+        oldest_step = min(each.step for each in snapshots)
+        is_saved = partial(directory.has_step_or_later, oldest_step)
+        # A checkpoint needs every node's part of the same step, but another node may not have reached the
+        # newest step. Write the snapshots from newest to oldest, until one of them completes a checkpoint.
+        parts = [part for own in snapshots for part in (own, *of_lost_nodes) if part.name == own.name]
+        if not any(each.write(directory, on_progress) for each in parts):
+            _await_writers(directory, GRACE_S, on_progress, is_saved)
+            if not (
+                is_saved()
+                or snapshots[0].write_alone(directory, on_progress)
+                or any(each.write(directory, on_progress) for each in mirrors)
+            ):
+                _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
+                return
+        if (step := directory.saved_step(oldest_step)) is not None:
+            _log.warning("Saved the newest snapshot as %s", directory.dir_of(step))
+
+    def _directories(self) -> list[CheckpointDirectory]:
+        return [CheckpointDirectory(path) for path in self._store.paths]
+
+    def _with_mirrors(self, path: Location) -> list[Snapshot]:
+        """Return this node's snapshots of which it also holds another node's part."""
+        held = self._store.mirrors(path)
+        return [each for each in self._store.snapshots(path) if each.name in held]
+
+    def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
+        """Return this node's snapshots, or nothing if the newest is on disk. Also sets ``directory.job``."""
+        snapshots = self._store.snapshots(directory.path)
+        directory.job = snapshots[0].metadata.part.job if snapshots else None
+        return snapshots if snapshots and not directory.has_step_or_later(snapshots[0].step) else []
+
+    def _start(self, write: Callable[..., None], *arguments: object) -> None:
+        """Call with the lock held. Does nothing after the final write has begun, which covers all slots."""
+        if self._final_thread is None:
+            running = [thread for thread in self._threads if thread.is_alive()]
+            self._threads = [*running, start_thread("procguard-writer", write, *arguments)]
+
+    def _record_progress(self) -> None:
+        self._progress_at = time.monotonic()
+
+
+@contextmanager
+def logging_bugs() -> Iterator[None]:
+    """Log an unexpected exception with its traceback, and continue after the block."""
+    try:
+        yield
+    except Exception:  # noqa: BLE001 - the server may hold the only copy of the training state
+        _log.exception("Internal error in the snapshot server; please report this bug")
+
+
+@contextmanager
+def _reporting_errors(directory: CheckpointDirectory) -> Iterator[None]:
+    with logging_bugs():
+        try:
+            yield
+        except (Overwritten, _Canceled):
+            pass  # a running worker is replacing this snapshot with a newer one
+        except (OSError, ProcGuardError) as error:
+            _log.error("Could not write the newest snapshot to %s: %s", directory.path, error)
+
+
+def _await_writers(
+    directory: CheckpointDirectory,
+    idle_s: float,
+    on_poll: Callable[[], None],
+    is_done: Callable[[], bool] = lambda: False,
+    except_for: str | None = None,
+) -> None:
+    """Wait until no staging file has changed for ``idle_s``, ignoring the session ``except_for``."""
+    activity = WriterActivity(directory, idle_s, lambda name: not (except_for and except_for in name))
+    deadline = time.monotonic() + STALL_S  # replicas that still train may write indefinitely
+    while time.monotonic() < deadline and not is_done() and not activity.has_stopped():
+        on_poll()
+        activity.pause()
