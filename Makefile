@@ -82,6 +82,7 @@ test-fast: $(READY)
 	$(BIN)/python -m pytest -q $(PARALLEL) \
 		tests/test_architecture.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
 		tests/*/test_core*.py tests/*/*/test_core*.py tests/*/*/test_session*.py tests/*/*/test_rules*.py \
+		tests/agent/discovery/test_hosting.py tests/agent/node/test_machine.py \
 		tests/lighthouse/incidents tests/lighthouse/rendezvous tests/client/step \
 		tests/guard/recovery/test_handler.py tests/guard/recovery/test_state.py
 

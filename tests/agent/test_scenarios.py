@@ -21,7 +21,7 @@ from procguard.process.exits import Exit, ExitKind
 from procguard.report.console.events import Log
 from procguard.wire.messages import LeaveReason
 from procguard.wire.rendezvous_messages import CancelKind
-from tests.agent.replicas.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
+from tests.agent.node.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
 
 FILES = sorted(Path(__file__).with_name("scenarios").glob("*.txt"))

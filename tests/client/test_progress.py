@@ -25,7 +25,7 @@ from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.system.progress import Signal
 from procguard.wire.messages import Phase
 from procguard.wire.progress_messages import Report
-from tests.agent.virtual_time import Detector
+from tests.agent.hangs.virtual_time import Detector
 from tests.client.step.test_replica import Harness, no_thread_is_left, quorum_with  # noqa: F401 - a fixture
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until

@@ -17,7 +17,7 @@ from procguard.agent.node.machine import AgentStatus, StartAgent, StopAgent, spa
 from procguard.lighthouse.outcome.record import DEPARTURES_SHOWN_MAX, JobRecord
 from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import Departure, LaunchReport
-from tests.agent.replicas.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
+from tests.agent.node.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
 
 

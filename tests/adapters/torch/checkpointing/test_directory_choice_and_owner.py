@@ -1,4 +1,4 @@
-"""What a launcher and its trainers tell each other about the checkpoint directory."""
+"""How a worker chooses its checkpoint directory, reports it to the launcher, and identifies its owner."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_the_launcher_learns_the_directory_even_if_the_lighthouse_is_unreachable
     assert (tmp_path / "report").read_text() == str(tmp_path / "relative")
 
 
-def test_a_job_keeps_its_identity_when_its_lighthouse_moves(monkeypatch):
+def test_the_job_key_and_not_the_lighthouse_address_identifies_the_owner_of_a_directory(monkeypatch):
     def job(key, host, port):
         monkeypatch.setenv("PROCGUARD_JOB_KEY", key)
         return _job_of(SimpleNamespace(job_id="default", lighthouse=Address(host, port)))
@@ -81,7 +81,7 @@ def test_a_job_keeps_its_identity_when_its_lighthouse_moves(monkeypatch):
     assert not job("a", "192.0.2.1", 1).is_same(job("b", "192.0.2.1", 1))
 
 
-def test_a_restarted_replica_removes_the_lingering_lock_of_its_lost_node(tmp_path):
+def test_only_the_same_replica_can_remove_the_lock_that_its_lost_node_left_on_the_directory(tmp_path):
     holder = (
         "import pathlib, sys; from procguard.snapshots.owners import Job, Ownership; "
         "held = Ownership(pathlib.Path(sys.argv[1]), Job('job', ('a',)), '1'); print(flush=True); input()"

@@ -18,7 +18,7 @@ from procguard.agent.hangs.probe import positions
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.hook import WorkerHook
 from procguard.wire.progress_messages import Report
-from tests.agent.virtual_time import Detector
+from tests.agent.hangs.virtual_time import Detector
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until
 

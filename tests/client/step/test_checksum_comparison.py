@@ -31,7 +31,10 @@ def peer(step, every=EVERY):
 
 
 def before_comparison(outcome, *, every=EVERY, membership=None):
-    """Return a replica in a standing quorum with ``b``. ``outcome(harness)`` is the next comparison."""
+    """Return a replica in a standing quorum with the peer ``b``, whose next step compares checksums.
+
+    ``outcome(harness)`` replaces that comparison, and returns whether the checksums are equal.
+    """
     harness = Harness(5, membership, state_check=StateCheck(EVERY))
     harness.compared = []
 
@@ -55,7 +58,7 @@ def test_equal_states_keep_the_standing_quorum(is_outage_known):
     assert (harness.compared, request_count(harness), harness.pg.aborted) == ([6, 12], 1, [])
 
 
-def test_different_states_are_sent_to_the_lighthouse_without_an_abort():
+def test_a_checksum_mismatch_is_reported_to_the_lighthouse_without_aborting_the_collectives():
     harness = before_comparison(lambda harness: False)
     harness.start(standing(1, peer(6), formation=2))
     request = harness.membership.asked[1]
@@ -109,7 +112,9 @@ def schedule_regroup(harness):
 
 @pytest.mark.parametrize("invalidate", [expire_lease, schedule_regroup])
 @pytest.mark.parametrize("is_before", [False, True])
-def test_an_invalid_quorum_is_not_reused_but_the_peers_still_get_their_comparison(invalidate, is_before):
+def test_a_replica_compares_checksums_with_its_peers_before_it_replaces_an_invalid_quorum(
+    invalidate, is_before
+):
     harness = before_comparison(invalidate)
     if is_before:
         invalidate(harness)
@@ -134,7 +139,7 @@ def test_a_replica_of_several_ranks_proposes_reuse_and_still_sends_its_checksum(
 
 
 @pytest.mark.parametrize("lines", [[], ["a model"], ["a model", ""]])
-def test_the_state_notes_are_not_settings_and_combine_with_the_other_fields(lines):
+def test_replicas_that_differ_only_in_their_comparison_interval_have_the_same_description(lines):
     fields = True, "ab", True, True
     data = Description([*lines, *state_notes(7, is_outvoted=True)], *fields).encode()
     one = participant("a", data=append_checksum(data, StateChecksum(True, (1,))))

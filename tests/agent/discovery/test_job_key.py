@@ -11,7 +11,7 @@ import pytest
 
 from procguard.lighthouse.lease import read_lease
 from procguard.wire.lease_record import JOB_KEY_FILE
-from tests.agent.hosting.test_jobs import (
+from tests.agent.discovery.test_hosting_jobs import (
     REPLICA,
     WORKER,
     assert_exact,

@@ -16,7 +16,7 @@ import pytest
 from procguard.agent.hangs.steps import Steps
 from procguard.wire.progress_messages import Report, parse
 from tests.agent.conftest import Run
-from tests.agent.virtual_time import Detector
+from tests.agent.hangs.virtual_time import Detector
 from tests.compatibility.release import PREVIOUS, unpack
 
 RANKS = {100: 0, 101: 1}

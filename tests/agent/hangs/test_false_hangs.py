@@ -15,7 +15,7 @@ import pytest
 
 from procguard.agent.group.monitor import IdleTimeExchange
 from procguard.wire.progress_messages import Report
-from tests.agent.virtual_time import Detector
+from tests.agent.hangs.virtual_time import Detector
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
