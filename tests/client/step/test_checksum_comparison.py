@@ -139,7 +139,7 @@ def test_a_replica_of_several_ranks_proposes_reuse_and_still_sends_its_checksum(
 
 
 @pytest.mark.parametrize("lines", [[], ["a model"], ["a model", ""]])
-def test_replicas_that_differ_only_in_their_comparison_interval_have_the_same_description(lines):
+def test_the_fields_about_checksum_comparisons_do_not_make_two_replicas_incompatible(lines):
     fields = True, "ab", True, True
     data = Description([*lines, *state_notes(7, is_outvoted=True)], *fields).encode()
     one = participant("a", data=append_checksum(data, StateChecksum(True, (1,))))
