@@ -4,6 +4,10 @@ Each replica appends its checksum to the ``data`` field of its quorum request. T
 replica then run the same comparison, so they agree on which replicas must heal. Replicas that are behind or
 send no checksum are not compared. An earlier release ignores a line that it does not know.
 
+A replica reports a plain and a weighted checksum (see ``state_checksum``). Earlier releases know only the
+plain one, and all members must reach the same conclusion, so the weighted ones count only in a quorum whose
+members all send ``WEIGHTED_MARKER``.
+
 There are two kinds of check:
 
 - A *periodic check* trusts a strict majority. Without a majority, no replica heals.
@@ -16,6 +20,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 from typing import NamedTuple
 
 from procguard.wire.messages import Divergence, Participant
@@ -23,6 +28,9 @@ from procguard.wire.messages import Divergence, Participant
 CHECKSUM_MARKER = b"\n\x01state "
 OUTVOTED_MARKER = b"\n\x06"
 """Sent by a replica that differed from a strict majority, until it heals or its state matches again."""
+WEIGHTED_MARKER = b"\n\x07"
+"""Sent by a replica that computes weighted checksums. If it reports one, that follows the marker."""
+_WEIGHTED_SUM = re.compile(WEIGHTED_MARKER + rb"([0-9a-f]{16})?")
 _DIVERGED_LINE = b"diverged"
 _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
@@ -31,9 +39,11 @@ class StateChecksum(NamedTuple):
     heals: bool
     """Whether the replica should heal if it has diverged. If False, the divergence is only reported."""
     sums: tuple[int, ...]
-    """One 64-bit checksum per rank of the replica."""
+    """One plain 64-bit checksum per rank of the replica."""
     healed_at: int | None = None
     """The step at which the replica last healed or resumed (0 if never). None in a periodic check."""
+    weighted: int | None = None
+    """One weighted 64-bit checksum for all ranks of the replica. None from an earlier release."""
 
 
 DIVERGED = StateChecksum(False, ())
@@ -46,6 +56,8 @@ def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
         return text
     if reported == DIVERGED:
         return text + CHECKSUM_MARKER + _DIVERGED_LINE
+    if reported.weighted is not None:  # an earlier release would not recognize a longer checksum line
+        text = text.replace(WEIGHTED_MARKER, b"%b%016x" % (WEIGHTED_MARKER, reported.weighted), 1)
     sums = " ".join([f"{each:016x}" for each in reported.sums])
     after = "" if reported.healed_at is None else f" after {reported.healed_at}"
     return text + CHECKSUM_MARKER + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
@@ -60,7 +72,15 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     if match is None:
         return data, None
     sums = tuple([int(each, 16) for each in match[2].split()])
-    return text, StateChecksum(match[1] == b"heal", sums, None if match[3] is None else int(match[3]))
+    healed_at, weighted = None if match[3] is None else int(match[3]), None
+    if (found := _WEIGHTED_SUM.search(text)) and found[1]:
+        text, weighted = text[: found.start(1)] + text[found.end(1) :], int(found[1], 16)
+    return text, StateChecksum(match[1] == b"heal", sums, healed_at, weighted)
+
+
+def all_weigh(participants: Sequence[Participant]) -> bool:
+    """Return whether all members of a quorum compute and compare weighted checksums."""
+    return all(WEIGHTED_MARKER in each.data for each in participants)
 
 
 def has_diverged(participant: Participant) -> bool:
@@ -77,7 +97,11 @@ def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
         return None
     sums = tuple([one for each in known for one in each.sums])
     healed_at = max([each.healed_at for each in known if each.healed_at is not None], default=None)
-    return StateChecksum(all(each.heals for each in known), sums, healed_at)
+    weighted = None
+    if all(each.weighted is not None for each in known):
+        hashed = blake2b(repr([each.weighted for each in known]).encode(), digest_size=8)
+        weighted = int.from_bytes(hashed.digest(), "big")
+    return StateChecksum(all(each.heals for each in known), sums, healed_at, weighted)
 
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
@@ -91,6 +115,10 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     compared = {
         p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest and state.sums
     }
+    if all_weigh(participants):
+        compared = {
+            name: state._replace(sums=(*state.sums, state.weighted or 0)) for name, state in compared.items()
+        }
     counted = Counter([state.sums for state in compared.values()])
     if len(counted) < 2:
         return None

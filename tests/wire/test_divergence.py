@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from procguard.wire.divergence import (
     CHECKSUM_MARKER,
     DIVERGED,
+    WEIGHTED_MARKER,
     StateChecksum,
     append_checksum,
     combine_checksums,
@@ -136,3 +137,24 @@ def test_one_rank_can_report_a_permanent_divergence_which_is_not_compared_as_a_c
     assert has_diverged(merged) and split_checksum(merged.data)[0] == b"a model"
     assert found(reporting("a", 1), reporting("b", 1), merged) is None
     assert not has_diverged(reporting("a", 1)._replace(stop_reason="Healing again did not help. "))
+
+
+def weighing(name: str, weighted: int) -> Participant:
+    state = StateChecksum(True, (1,), weighted=weighted)
+    return participant(name, data=append_checksum(b"a model" + WEIGHTED_MARKER + b"\n", state))
+
+
+def test_a_weighted_checksum_survives_encoding_and_the_merging_of_ranks() -> None:
+    text, state = split_checksum(weighing("a", 7).data)
+    assert (text, state) == (b"a model" + WEIGHTED_MARKER + b"\n", StateChecksum(True, (1,), None, 7))
+    merged = [
+        combine_checksums([weighing("a", each) for each in ranks]) for ranks in ((7, 8), (8, 7), (7, 8))
+    ]
+    assert merged[0] == merged[2] != merged[1]
+
+
+def test_weighted_checksums_count_only_if_no_member_runs_an_earlier_release() -> None:
+    members = [weighing("a", 7), weighing("b", 7), weighing("c", 8)]
+    assert divergence_among(members).healing == ("c",)
+    for data in (b"", append_checksum(b"a model", StateChecksum(True, (1,)))):
+        assert divergence_among([*members, participant("d", data=data)]) is None

@@ -27,11 +27,10 @@ from typing import Any
 from procguard.client.healing.host_memory import HostMemory
 from procguard.client.healing.server import (
     HTTP_TOO_EARLY,
-    OMIT_QUERY,
     PATH_PREFIX,
     STEP_HEADER,
     WAIT_HEADER,
-    parse_query,
+    parse_omit_query,
 )
 from procguard.client.healing.stream import decode
 from procguard.env import HEAL_IFNAME
@@ -164,8 +163,7 @@ class CheckpointFetch:
                     self._report_at = now + PROGRESS_INTERVAL_S
                     self._on_progress()
 
-            query, buffers = parse_query(self._path.partition("?")[2])
-            began, omitted = time.monotonic(), buffers if query == OMIT_QUERY else ()
+            began, omitted = time.monotonic(), parse_omit_query(self._path.partition("?")[2])
             with closing(PagePrefault()) as prepare:
                 state = decode(
                     read_into, response.length, _memory_bytes(), prepare, omitted, HostMemory().place

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -49,12 +49,30 @@ def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: 
             if time.monotonic() > deadline:
                 break
             answer = source.submit(request, format_query(DIGESTS_QUERY, batch))
-            copies = {index: _host_copy(array, memory) for index, array in batch.items()}
+            copies = {index: _host_copy(arrays[name], memory) for index, name in batch.items()}
             ours = {index: _digest(copy) for index, copy in copies.items()}
             if not isinstance(theirs := answer.result(), dict):
                 break
             held |= {index: copy for index, copy in copies.items() if theirs.get(index) == ours[index]}
     return held
+
+
+def request_digests(
+    manifest: Manifest, names: Container[str], request: Callable[[str], Any], time_limit_s: float
+) -> dict[int, bytes]:
+    """Return the source's digests of the arrays in ``names``, by buffer index, as far as it provides them.
+
+    See ``find_held`` for the other arguments.
+    """
+    digests: dict[int, bytes] = {}
+    deadline = time.monotonic() + time_limit_s
+    for batch in _batches(manifest, names):
+        if time.monotonic() > deadline:
+            break
+        if not isinstance(answer := request(format_query(DIGESTS_QUERY, batch)), dict):
+            break
+        digests |= {index: answer[index] for index in batch if type(answer.get(index)) is bytes}
+    return digests
 
 
 def digests_of(encoded: Encoded, known: dict[int, bytes], wanted: set[int]) -> dict[int, bytes]:
@@ -75,11 +93,11 @@ def _digest(array: Any) -> bytes:
         return hashlib.sha256(msgpack.encode(form) + b"".join(parts)).digest()
 
 
-def _batches(manifest: Manifest, arrays: dict[str, Any]) -> Iterator[dict[int, Any]]:
+def _batches(manifest: Manifest, names: Container[str]) -> Iterator[dict[int, str]]:
     batch, batch_bytes = {}, 0
     for index, (name, length) in enumerate(manifest):
-        if name in arrays:
-            batch[index] = arrays[name]
+        if name in names:
+            batch[index] = name
             batch_bytes += length
         if batch_bytes >= BATCH_BYTES:
             yield batch

@@ -9,7 +9,7 @@ some by index, and ``?omit=<mask>`` skips arrays. Healing ranks use these querie
 - 400: the request is malformed.
 - 403: the access token is unknown.
 - 409: the published state is for a different step.
-- 425: retry later. This rank is still fetching its own share of a split download.
+- 425: retry later. This rank is still fetching its own share of a split download, or the digests for it.
 - 503: no state was published in time, the server is busy, or ``abort`` was called.
 
 Transfers read the trainer's live arrays, so call ``withdraw`` before modifying them.
@@ -67,13 +67,17 @@ class Publication:
     """None if only the manifest is available, because this rank is still fetching the arrays from a peer."""
     stall_timeout_s: float
     manifest: Callable[[], Any]
-    digests: Callable[[set[int]], dict[int, bytes]] = lambda buffers: {}
+    digests: Callable[[set[int]], dict[int, bytes]] | None = lambda buffers: {}
+    """None while this rank is still fetching the digests from a peer."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def answer(self, query: str, buffers: set[int]) -> Encoded:
         if query in (MANIFEST_QUERY, DIGESTS_QUERY):
             with self._lock:  # concurrent requests would bypass the caches, and each stage a GPU array
-                return encode(self.manifest() if query == MANIFEST_QUERY else self.digests(buffers))
+                if query == MANIFEST_QUERY:
+                    return encode(self.manifest())
+                assert self.digests is not None
+                return encode(self.digests(buffers))
         assert self.encoded is not None
         return self.encoded.without(buffers) if buffers else self.encoded
 
@@ -96,6 +100,16 @@ def parse_query(query: str) -> tuple[str, set[int]]:
         raise ValueError(query)
     bits = f"{int(found[2], 16):b}"
     return found[1], {index for index, bit in enumerate(reversed(bits)) if bit == "1"}
+
+
+def format_omit_query(buffers: set[int]) -> str:
+    return format_query(OMIT_QUERY, buffers)
+
+
+def parse_omit_query(query: str) -> set[int]:
+    """Return the indices of the arrays to omit. Raises ``ValueError`` for an unknown query."""
+    name, buffers = parse_query(query)
+    return buffers if name == OMIT_QUERY else set()
 
 
 class CheckpointSource:
@@ -191,15 +205,22 @@ class CheckpointSource:
                 os.close(sock.detach())
 
     def admit(
-        self, token: str, step: int, wait_s: float, connection: socket.socket, *, is_transfer: bool = True
+        self,
+        token: str,
+        step: int,
+        wait_s: float,
+        connection: socket.socket,
+        *,
+        is_transfer: bool = True,
+        needs_digests: bool = False,
     ) -> Publication | Rejection:
         """Block until a request can be served or rejected. After serving it, call ``release``.
 
         ``is_transfer`` is False for a manifest or digests, which are exempt from ``TRANSFER_COUNT_MAX``.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._decide(token, step, is_transfer), wait_s)
-            decision = self._decide(token, step, is_transfer)
+            self._changed.wait_for(lambda: self._decide(token, step, is_transfer, needs_digests), wait_s)
+            decision = self._decide(token, step, is_transfer, needs_digests)
             if isinstance(decision, Publication):
                 self._active_connections.add(connection)
             if decision is None and self._published is not None and self._published.encoded is None:
@@ -212,7 +233,9 @@ class CheckpointSource:
             self._finished_transfers += is_transfer
             self._changed.notify_all()
 
-    def _decide(self, token: str, step: int, is_transfer: bool) -> Publication | Rejection | None:
+    def _decide(
+        self, token: str, step: int, is_transfer: bool, needs_digests: bool
+    ) -> Publication | Rejection | None:
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
             return Rejection(403, "the token is invalid or has expired")
@@ -220,7 +243,9 @@ class CheckpointSource:
             return Rejection(503, "the source aborted")
         if published is not None and published.step != step:
             return Rejection(409, f"the source serves step {published.step}, not step {step}")
-        if published is None or not is_transfer:
+        if published is None or (needs_digests and published.digests is None):
+            return None
+        if not is_transfer:
             return published
         return published if published.encoded and len(self._active_connections) < TRANSFER_COUNT_MAX else None
 
@@ -287,7 +312,14 @@ class _RequestHandler(DeadlineRequestHandler):
                 400, f"the query must be {MANIFEST_QUERY}, or {DIGESTS_QUERY} or {OMIT_QUERY}=<hex mask>"
             )
         is_transfer, wait_s = query in ("", OMIT_QUERY), max(0.0, min(WAIT_S_MAX, wait_s))
-        decision = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
+        decision = self.server.source.admit(
+            token,
+            step,
+            wait_s,
+            self.connection,
+            is_transfer=is_transfer,
+            needs_digests=query == DIGESTS_QUERY,
+        )
         if isinstance(decision, Rejection):
             return self._send_text_response(decision.status, decision.reason)
         try:

@@ -1,14 +1,17 @@
 """Splits the download of a peer's state among the ranks of one node.
 
 If several ranks need the same array, one of them downloads it and serves it to the others. Arrays are matched
-by digest rather than by name, because optimizer state and buffers with the same name may differ between
+by content rather than by name, because optimizer state and buffers with the same name may differ between
 ranks, even in an unsharded model.
+
+The manifests' fast checksums only select the candidates, so that shards are not hashed. Ordinary arrays, such
+as block masks, have equal fast checksums, so the SHA-256 digests that the source's ranks compute decide.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from procguard.client.healing.state_checksum import state_sum
@@ -18,14 +21,15 @@ from procguard.errors import CheckpointError
 SHARED_BYTES_MIN = 4 << 10
 
 Manifest = list[tuple[str, int]]
-"""The content ID and size in bytes of each array in one rank's serialized state.
+"""The ID and size in bytes of each array in one rank's serialized state.
 
+Equal IDs prove equal contents only after ``confirmed``.
 The ID of a small array, a scalar or a ``bytes`` object is empty, and it is always downloaded.
 """
 
 
 def manifest_of(encoded: Encoded) -> Manifest:
-    """Build a manifest. The Nth array with a given digest gets the ID ``<digest>-<N>``.
+    """Build a manifest. The Nth array with a given fast checksum gets the ID ``<checksum>-<N>``.
 
     The counter keeps equal arrays within one state distinct.
     """
@@ -35,9 +39,9 @@ def manifest_of(encoded: Encoded) -> Manifest:
         for value, length in encoded.buffers():
             name = ""
             if length >= SHARED_BYTES_MIN and getattr(value, "ndim", 0) > 0:
-                digest = state_sum(value, (), _device_sums)
-                seen[digest] += 1
-                name = f"{digest:016x}-{seen[digest]}"
+                checksum = state_sum(value, (), _device_sums)
+                seen[checksum] += 1
+                name = f"{checksum:016x}-{seen[checksum]}"
             manifest.append((name, length))
     return manifest
 
@@ -48,6 +52,14 @@ def validate_manifest(received: Any) -> Manifest:
     ):
         raise CheckpointError("the peer sent a malformed manifest; do all replicas run the same version?")
     return received
+
+
+def confirmed(manifest: Manifest, digests: Mapping[int, bytes]) -> Manifest:
+    """Add each array's SHA-256 digest, given by buffer index, to its ID. An array without one gets no ID."""
+    return [
+        (f"{name}-{digests[index].hex()}" if index in digests else "", length)
+        for index, (name, length) in enumerate(manifest)
+    ]
 
 
 def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:

@@ -28,16 +28,23 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 from procguard.client.healing.fetch import CheckpointFetch
-from procguard.client.healing.reuse import digests_of, find_held
+from procguard.client.healing.reuse import digests_of, find_held, request_digests
 from procguard.client.healing.server import (
+    DIGESTS_QUERY,
     MANIFEST_QUERY,
-    OMIT_QUERY,
     PATH_PREFIX,
     CheckpointSource,
     Publication,
+    format_omit_query,
     format_query,
 )
-from procguard.client.healing.sharing import Manifest, assign_downloads, manifest_of, validate_manifest
+from procguard.client.healing.sharing import (
+    Manifest,
+    assign_downloads,
+    confirmed,
+    manifest_of,
+    validate_manifest,
+)
 from procguard.client.healing.state_tree import transform
 from procguard.client.healing.stream import Encoded, Omitted, encode
 from procguard.env import HEAL_IFNAME
@@ -47,7 +54,7 @@ from procguard.system.network.peer_ports import bind_address
 
 POLL_S = 0.25
 COMPARISON_FRACTION = 0.5
-"""How much of the timeout a rank may spend on finding the arrays that it has, while its neighbors wait."""
+"""How much of the timeout a rank may spend on finding the arrays that it or its neighbors have."""
 UNKNOWN_QUERY_STATUSES = (400, 403)
 """How older releases reject a query. The oldest take it for a part of the token."""
 
@@ -210,31 +217,45 @@ class HTTPTransport:
                 self.on_progress()
 
         def download(omitted: Collection[int]) -> Any:
-            url = f"{metadata}?{format_query(OMIT_QUERY, omitted)}" if omitted else metadata
+            url = f"{metadata}?{format_omit_query({*omitted})}" if omitted else metadata
             return self.recv_checkpoint(src_rank, url, step, timeout)
 
         def get(url: str) -> Any:
             return self._run(fetch_of(url))
 
-        def offer(part: dict[str, Any] | None, manifest: Manifest) -> None:
+        def offer(
+            manifest: Manifest, digests: dict[int, bytes] | None = None, part: dict[str, Any] | None = None
+        ) -> None:
             encoded = None if part is None else encode(part)
-            self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest))
+            get_digests = None if digests is None else lambda buffers: digests
+            self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest, get_digests))
 
         try:
-            held = find_held(read_own(), request, _seconds(timeout) * COMPARISON_FRACTION)
+            own_state, time_limit_s = read_own(), _seconds(timeout) * COMPARISON_FRACTION
+            deadline = time.monotonic() + time_limit_s
+            held = find_held(own_state, request, time_limit_s)
+            del own_state  # it may hold copies, whose memory the download needs
             if held:
                 _log.info("Reusing %.1f MB of state", sum(each.nbytes for each in held.values()) / 1e6)
             if len(neighbors) == 1:
                 return _completed(download(held), held)
             whole = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
             manifest = [("" if index in held else name, size) for index, (name, size) in enumerate(whole)]
-            offer(None, manifest)
-            manifests = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
-            fetcher, names = assign_downloads(manifests), [name for name, _ in manifest]
+            offer(manifest)
+            candidates = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
+            digests = request_digests(
+                manifest, assign_downloads(candidates), request, deadline - time.monotonic()
+            )
+            offer(manifest, digests)
+            manifests = [
+                confirmed(its_manifest, get(f"{each}?{format_query(DIGESTS_QUERY, ())}"))
+                for each, its_manifest in zip(neighbors, candidates, strict=True)
+            ]
+            fetcher, names = assign_downloads(manifests), [name for name, _ in manifests[own]]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
             state = download({*omitted, *held})
             arrays = zip(names, encode(state).buffers(), strict=False)
-            offer({name: array for name, (array, _) in arrays if fetcher.get(name) == own}, manifest)
+            offer(manifest, digests, {name: array for name, (array, _) in arrays if fetcher.get(name) == own})
             shared: dict[str, Any] = {}
             for each in (*neighbors[own + 1 :], *neighbors[:own]):
                 shared |= get(each)
@@ -246,6 +267,8 @@ class HTTPTransport:
             raise
         self.disallow_checkpoint()
         return _completed(state, held | {index: shared[names[index]] for index in omitted})
+
+    recv_shared = recv_missing  # its name in release f66c57f3
 
     def _run(self, fetch: CheckpointFetch) -> Any:
         with self._lock:

@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from procguard.wire.divergence import OUTVOTED_MARKER, split_checksum
+from procguard.wire.divergence import OUTVOTED_MARKER, WEIGHTED_MARKER, split_checksum
 from procguard.wire.messages import Participant, Quorum
 
 # Markers that introduce the optional fields of ``Description``.
@@ -79,14 +79,17 @@ def all_check_steps(quorum: Quorum) -> bool:
     return all(Description.from_participant(each).checks_steps for each in quorum.participants)
 
 
-def state_notes(every: int | None, *, is_outvoted: bool = False) -> list[str]:
+def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: bool = False) -> list[str]:
     """Return the lines about state comparisons, which go at the end of ``Description.lines``.
 
     Args:
         every: the number of steps between periodic comparisons. None if the backend cannot compare checksums.
         is_outvoted: whether this replica's state is known to differ from the majority's.
+        has_checksum: whether the request reports a state checksum.
     """
     notes = (b"" if every is None else b"%d" % every) + (OUTVOTED_MARKER if is_outvoted else b"")
+    if every is not None or has_checksum:
+        notes += WEIGHTED_MARKER
     return [(_STATE_NOTES + notes).decode()] if notes else []
 
 

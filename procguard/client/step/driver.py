@@ -278,10 +278,8 @@ class StepDriver:
         last = self._machine.round
         if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):
             return self._state_check.checksum_if_due(step, self._state.parts)
-        return StateChecksum(
-            comparison.heal_on_mismatch,
-            (self._state_check.digest(self._state.parts()),),
-            comparison.healed_at,
+        return self._state_check.checksum(
+            self._state.parts(), heals=comparison.heal_on_mismatch, healed_at=comparison.healed_at
         )
 
     def finish_healing(self) -> None:

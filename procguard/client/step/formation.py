@@ -48,7 +48,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.divergence import DIVERGED, append_checksum
+from procguard.wire.divergence import DIVERGED, all_weigh, append_checksum
 from procguard.wire.messages import (
     BROKEN_QUORUM_MULTIPLIER,
     Divergence,
@@ -129,14 +129,22 @@ class Formation:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(
-        self, lines: Sequence[str], *, abstains: bool = False, wants_repeat: bool = False
+        self,
+        lines: Sequence[str],
+        *,
+        abstains: bool = False,
+        wants_repeat: bool = False,
+        has_checksum: bool = False,
     ) -> bytes:
         """Encode a summary of this replica's model, data and settings as a ``Description`` for its peers.
 
         Set ``abstains`` if this replica will contribute no gradients to the step.
         """
         every = self._check_state_every if self._pg.compares_checksums else None
-        lines = [*lines, *state_notes(every, is_outvoted=self._machine.is_outvoted)]
+        lines = [
+            *lines,
+            *state_notes(every, is_outvoted=self._machine.is_outvoted, has_checksum=has_checksum),
+        ]
         return Description(lines, self._pg.checks_steps, self._nonce, abstains, wants_repeat).encode()
 
     def run(self, current: Round) -> None:
@@ -210,10 +218,11 @@ class Formation:
         # Install the quorum for the duration of the wait, so that a peer's failure aborts it.
         if not self._abort.install(quorum):
             return
+        checksum = state_sum.sums[0]
+        if state_sum.weighted is not None and all_weigh(quorum.participants):
+            checksum = state_sum.weighted
         try:
-            is_equal = len(quorum.participants) == 1 or self._has_peers_checksum(
-                quorum, step, state_sum.sums[0]
-            )
+            is_equal = len(quorum.participants) == 1 or self._has_peers_checksum(quorum, step, checksum)
             is_confirmed = is_equal and self._abort.can_reuse(step) and self._membership.is_lease_valid()
             current.can_reuse = is_confirmed and current.can_reuse_if_equal
         finally:
@@ -324,7 +333,12 @@ class Formation:
         # grant a standing quorum despite a mismatch, so request single-step quorums during the comparison.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         terms = current.terms
-        data = self.description(terms.settings, abstains=terms.abstains, wants_repeat=terms.wants_repeat)
+        data = self.description(
+            terms.settings,
+            abstains=terms.abstains,
+            wants_repeat=terms.wants_repeat,
+            has_checksum=current.state_sum is not None,
+        )
         return Participant(
             replica_id=self._membership.replica_id,
             incarnation=self._membership.incarnation,

@@ -255,7 +255,9 @@ class StepMachine:
         )
         if last is not None and last.has_committed and last.quorum is not None:
             current.allows_standing_quorum = last.has_reduced or len(last.quorum.participants) == 1
-            is_standing = current.allows_standing_quorum and last.quorum.formation > 0
+            # An older lighthouse grants a standing quorum although the weighted checksums differ.
+            had_divergence = last.plan is not None and last.plan.divergence is not None
+            is_standing = current.allows_standing_quorum and last.quorum.formation > 0 and not had_divergence
             is_reusable = is_standing and is_valid and terms == last.terms
             if state_sum is None:
                 current.can_reuse = is_reusable
@@ -337,7 +339,7 @@ class StepMachine:
         current.plan, current.behind = plan, plan.is_behind
         if current.state_sum is not None and plan.divergence is None:
             self.is_outvoted = False
-        elif not quorum.formation:  # a standing quorum's plan may be outdated
+        elif plan.divergence or not quorum.formation:  # a standing quorum's plan may be outdated
             self.is_outvoted = plan.replica_rank in plan.outvoted
         # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
         # ``error`` and then read ``quorum``. At least one of them sees both and aborts the quorum.

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from procguard.client.console import recovery_level
-from procguard.client.healing.state_checksum import DeviceSums, state_sum
+from procguard.client.healing.state_checksum import DeviceSums, state_sums
 from procguard.client.healing.state_tree import matches_any_key
 from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Divergence
@@ -30,7 +30,7 @@ BATCH_NORM_KEYS = ("running_mean", "running_var", "num_batches_tracked")
 HINT = " (if part of the state is specific to each replica, list its keys in may_differ)"
 
 
-def _unsupported_device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
+def _unsupported_device_sums(tensors: Sequence[Any], row_bytes: int, weights: bytes = b"") -> Sequence[bytes]:
     raise AssertionError("no way to sum tensors on a device was given")
 
 
@@ -69,10 +69,15 @@ class StateCheck:
         """Return the checksum of ``state()``, or None if no check is due at ``step``."""
         if not self.is_due(step):
             return None
-        return StateChecksum(self._heal_on_divergence, (self.digest(state()),))
+        return self.checksum(state(), heals=self._heal_on_divergence)
+
+    def checksum(self, state: Any, *, heals: bool, healed_at: int | None = None) -> StateChecksum:
+        sums = state_sums(state, self._excluded_keys, self._device_sums)
+        return StateChecksum(heals, (sums.plain,), healed_at, sums.weighted)
 
     def digest(self, state: Any) -> int:
-        return state_sum(state, self._excluded_keys, self._device_sums)
+        """Return the weighted checksum of ``state``."""
+        return state_sums(state, self._excluded_keys, self._device_sums).weighted
 
     def covers(self, path: str) -> bool:
         """Whether the checksum covers ``path``, a key path such as ``.model.parameters.bias.``."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.client.healing.state_checksum import ROW_BYTES, row_and_column_sums
+from procguard.client.healing.state_checksum import ROW_BYTES, WEIGHTS, row_and_column_sums
 from procguard.client.healing.stream import encode_leaf
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
@@ -15,7 +15,11 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from procguard.client.healing.tensor_sums import device_sums  # noqa: E402
 
 
-def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offsets() -> None:
+@pytest.mark.parametrize("weights", [b"", WEIGHTS], ids=["plain", "weighted"])
+def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offsets(
+    weights, monkeypatch
+) -> None:
+    monkeypatch.setattr("procguard.client.healing.tensor_sums.WEIGHTED_BYTES_MAX", 7 * ROW_BYTES)
     whole = torch.randn(70_001)
     tensors = [
         whole,
@@ -33,5 +37,5 @@ def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offs
     for tensor in tensors:
         _, memory = encode_leaf(tensor, ())
         assert memory is not None
-        on_host.append(row_and_column_sums(memory()))
-    assert device_sums(tensors, ROW_BYTES) == on_host
+        on_host.append(row_and_column_sums(memory(), weights))
+    assert device_sums(tensors, ROW_BYTES, weights) == on_host

@@ -14,12 +14,15 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
+from procguard.client.healing import transport
+from procguard.client.healing.sharing import manifest_of
 from procguard.client.healing.stream import encode
 from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.heal_transfer import sharing_ranks
 from procguard.errors import CheckpointError
 from procguard.wire.messages import Rank
 from tests.client.fakes import participant
+from tests.client.healing.lookalikes import LOOKALIKES, negated
 
 LONG = timedelta(seconds=60)
 SIZE = 1 << 15
@@ -43,8 +46,8 @@ def nodes():
     """Yield two lists of transports: three ranks of the source, and three ranks of a recovering replica."""
     nodes = [[CountingTransport(LONG, "127.0.0.1") for _ in range(3)] for _ in range(2)]
     yield nodes
-    for transport in (*nodes[0], *nodes[1]):
-        transport.shutdown(wait=False)
+    for each in (*nodes[0], *nodes[1]):
+        each.shutdown(wait=False)
 
 
 def heal(nodes, states, timeout=LONG):
@@ -91,6 +94,24 @@ def test_each_distinct_array_is_fetched_once_and_the_ranks_split_the_work_evenly
 def test_each_rank_receives_its_own_state_if_the_ranks_have_no_arrays_in_common(nodes):
     states = [{"shard": random(rank)} for rank in range(3)]
     np.testing.assert_equal(heal(nodes, states), states)
+
+
+@pytest.mark.parametrize("lookalikes", LOOKALIKES)
+def test_ranks_share_an_array_only_if_its_digest_is_equal_too(nodes, lookalikes):
+    one, other = lookalikes(np.random.default_rng(0))
+    assert manifest_of(encode(one)) == manifest_of(encode(other)) and not np.array_equal(one, other)
+    np.testing.assert_equal(heal(nodes, [one, other, one]), [one, other, one])
+    assert [each.fetched // one.nbytes for each in nodes[1]] == [1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    "setting", [("digests_of", lambda *arguments: None), ("COMPARISON_FRACTION", -1)], ids=["none", "late"]
+)
+def test_nothing_is_shared_without_the_sources_digests(nodes, monkeypatch, setting):
+    monkeypatch.setattr(transport, *setting)
+    one, other = negated(np.random.default_rng(0))
+    np.testing.assert_equal(heal(nodes, [one, other, one]), [one, other, one])
+    assert [each.fetched // one.nbytes for each in nodes[1]] == [1, 1, 1]
 
 
 def test_ranks_do_not_time_out_while_they_wait_for_a_slow_rank_on_the_same_node(nodes):

@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.client.healing.state_checksum import ROW_BYTES, state_sum
+from procguard.client.healing.state_checksum import ROW_BYTES, state_sum, state_sums
 from procguard.errors import UnsupportedState
+from tests.client.healing.lookalikes import LOOKALIKES, block_masks, negated, permutation_matrices
 
 FLOATS = ROW_BYTES // 4
 """The number of float32 values in one row. The checksum processes an array in rows of ``ROW_BYTES``."""
@@ -52,6 +53,22 @@ def test_checksum_of_a_fixed_state_equals_a_known_constant() -> None:
         "raw": b"ab",
     }
     assert checksum(state) == 6411633895147664843
+    assert state_sums(state, (), no_device) == (6411633895147664843, 9424280606180846860)
+
+
+@pytest.mark.parametrize("lookalikes", LOOKALIKES)
+def test_weighted_checksum_distinguishes_arrays_with_equal_row_and_column_sums(lookalikes) -> None:
+    for seed in range(12):
+        one, other = (state_sums(each, (), no_device) for each in lookalikes(np.random.default_rng(seed)))
+        assert one.plain == other.plain and one.weighted != other.weighted, seed
+
+
+@pytest.mark.parametrize("dtype", ["i1", "f2", "f4", "i8", "c16"])
+@pytest.mark.parametrize("lookalikes", [block_masks, permutation_matrices, negated])
+def test_weighted_checksum_distinguishes_structured_arrays_of_any_dtype(lookalikes, dtype) -> None:
+    one, other = lookalikes(np.random.default_rng(1), dtype)
+    sums = [state_sums(each, (), no_device).weighted for each in (one, one.copy(), other)]
+    assert sums[0] == sums[1] != sums[2]
 
 
 @given(st.integers(0, int(5.3 * FLOATS) - 1), st.integers(0, 31))
