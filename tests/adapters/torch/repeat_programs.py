@@ -110,3 +110,27 @@ def train(
     state = weights(model) + [value for each in network.buffers() for value in each.flatten().tolist()]
     repeats = {step: count - 1 for step, count in attempts.items() if step and count > 1}
     return {"state": state, "repeats": repeats, "replicas": sizes}
+
+
+def train_on_own_data(replicas, mode="plain", factor=1, is_stuck=False, is_random=False, **options):
+    """Like ``train``, but the script loads the data, and the fault is in ``ODD_STEP``."""
+    replica, rank, ranks = (int(os.environ[name]) for name in ("REPLICA_GROUP_ID", "RANK", "WORLD_SIZE"))
+    network, rows = distribute(Network(is_random), mode), Rows(is_random, has_odd_sample=False)
+    optimizer = (
+        torch.optim.Adam(network.parameters())
+        if is_random
+        else torch.optim.SGD(network.parameters(), 1e-3, 0.9)
+    )
+    manager, model, optimizer, _ = prepare(network, optimizer, None, min_replica_size=replicas, **options)
+    torch.manual_seed(100 + 10 * replica + rank)
+    factors = {ODD_STEP: factor} if (replica, rank) == (replicas - 1, ranks - 1) else {}
+    for step in manager.steps(STEPS):
+        indices = range(step * GLOBAL_BATCH, (step + 1) * GLOBAL_BATCH)
+        batch = default_collate([rows[i] for i in indices[replica * ranks + rank :: replicas * ranks]])
+        optimizer.zero_grad()
+        (model(batch) * (factors.get if is_stuck else factors.pop)(step, 1)).backward()
+        optimizer.step()
+    manager.shutdown()
+    return {
+        "state": weights(model) + [value for each in network.buffers() for value in each.flatten().tolist()]
+    }

@@ -18,7 +18,7 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from math import inf, isfinite
-from typing import Any
+from typing import Any, overload
 
 import torch
 import torch.distributed as dist
@@ -71,7 +71,7 @@ class FiniteCheck:
         self._finite_before = False
         self._overflows = 0
         self._follows_overflow = False
-        self._may_repair = False
+        self._may_repair = self._has_missed_repair = False
         self._unrepaired_step = self._sent_nonfinite_in = self._received_nonfinite_in = -1
         """The last two identify an attempt, as ``manager.steps_begun()``."""
 
@@ -80,8 +80,8 @@ class FiniteCheck:
         step = manager.current_step()
         # Without a barrier, the peers could commit before this replica rejects the gradients.
         can_wait = loop.script_may_repair and (manager.confirms_steps or not manager.has_peers)
-        has_missed_repair = step == self._unrepaired_step or self._is_excluded
-        self._may_repair = can_wait and not (has_missed_repair or loop.has_scaler)
+        self._has_missed_repair = step in (self._unrepaired_step, loop.rejected_step) or self._is_excluded
+        self._may_repair = can_wait and not (self._has_missed_repair or loop.has_scaler)
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
@@ -116,9 +116,10 @@ class FiniteCheck:
         return self.decide_exclusion(None if summaries is None else self._are_usable(summaries))
 
     def _are_usable(self, summaries: Sequence[float]) -> bool:
-        """With an explicit ``on_nonfinite``, an overflowing norm counts as non-finite too."""
+        """An overflowing norm counts as non-finite too, unless the script may still clip or repair it."""
         loop = loop_of(self._manager)
-        if not self.takes_norms or loop.script_may_repair or loop.has_scaler:
+        may_clip = loop.script_may_repair and not self._has_missed_repair
+        if not self.takes_norms or may_clip or loop.has_scaler:
             return isfinite(sum(summaries))
         return all(each < self._norm_limit for each in summaries)
 
@@ -177,12 +178,21 @@ class FiniteCheck:
         else:
             manager.report_error(CollectiveError("a peer's gradients are non-finite", manager.quorum_id()))
 
-    def flags(self, rank: int, *, is_checked: bool) -> dict[int, Any]:
+    @overload
+    def flags(self, rank: int) -> list[int]: ...
+
+    @overload
+    def flags(self, rank: int, *, is_checked: bool) -> dict[int, Any]: ...
+
+    def flags(self, rank: int, *, is_checked: bool | None = None) -> dict[int, Any] | list[int]:
         """Return the flags that this rank sets. Their sums are only tested for zero, so any dtype is safe.
 
         Args:
-            is_checked: whether the host has read this pass's results.
+            is_checked: whether the host has read this pass's results. Without it, the result is only the
+                indices of the flags, as in release f66c57f3.
         """
+        if is_checked is None:
+            return list(self.flags(rank, is_checked=True))
         finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
         flags: dict[int, Any] = {EXCLUDED: self._is_excluded, LAST_CHECK_FINITE + rank: finite_before}
         flags[NEEDS_REPAIR] = self._sent_nonfinite_in == self._manager.steps_begun()

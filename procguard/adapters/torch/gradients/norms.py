@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import hypot, inf
 from typing import Any, NamedTuple
 
@@ -90,6 +90,12 @@ def _norms_without_overflow(group: _Group, tensors: list[torch.Tensor]) -> torch
 def overflow_limit(dtype: torch.dtype) -> float:
     """Return the smallest norm whose square overflows. Narrower dtypes are summed in float32."""
     return 2.0**512 if dtype in (torch.float64, torch.complex128) else 2.0**64
+
+
+def total_norm(gradients: Iterable[torch.Tensor]) -> float:
+    """Return the norm of all ``gradients`` together. Synchronizes with the device once per tensor."""
+    plain = (torch.view_as_real(each) if each.is_complex() else each for each in gradients)
+    return hypot(*(torch.linalg.vector_norm(each.detach(), dtype=torch.float64).item() for each in plain))
 
 
 def _norms(group: _Group, tensors: list[torch.Tensor], power: float, dtype: Any) -> torch.Tensor:

@@ -36,6 +36,7 @@ class Loop:
         device: the device for tensors that are passed to collectives.
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
         script_may_repair: whether non-finite gradients fail a step only if they are there at its commit.
+        rejected_step: the last step that this rank has failed because of huge finite gradients.
         recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
         batches_can_move: whether another replica would compute the same gradients from a step's batches.
         order_states: see ``TrainState``. Only a ``TrainingManager`` saves them.
@@ -51,6 +52,7 @@ class Loop:
         self.device: Any = "cpu"
         self.contribution: Contribution | None = None
         self.has_scaler = self.script_may_repair = False
+        self.rejected_step = -1
         self.recorder: Any = None
         self.batches_can_move = True
         self.sum_at_commit: Callable[[list[float]], Any] = lambda values: None

@@ -309,6 +309,7 @@ class TrainingManager(Manager):
                 audit_every=audit_every,
                 may_discard=may_discard,
                 on_outlier=self._checkpoints.outliers.add if self._checkpoints else lambda step: None,
+                max_retries=retries,
             )
 
     def batch_number(self) -> int | None:

@@ -5,6 +5,9 @@
    they can, and the other replicas replay their own.
 3. Before the commit, all ranks exchange how their results compare, and follow ``rules``.
 
+Some steps cannot be repeated, as when the script loads its own data. If the script is about to apply an
+unexplained outlier in such a step, the rank fails the step, and the script starts it over.
+
 A healthy step has no additional collective. Any other failure ends the repeats, and the step starts over.
 """
 
@@ -22,6 +25,7 @@ from torch import nn
 
 from procguard.adapters.torch.checkpointing.generators import generator_state, restore_generators
 from procguard.adapters.torch.data.job_values import gather_bytes
+from procguard.adapters.torch.gradients.norms import total_norm
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.repeats import rules
@@ -29,6 +33,7 @@ from procguard.adapters.torch.repeats.norm_history import (
     NormHistory,
     Norms,
     Outlier,
+    Rejections,
     RepeatBudget,
     ReportLimit,
     distance,
@@ -36,6 +41,7 @@ from procguard.adapters.torch.repeats.norm_history import (
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
 from procguard.client.console import recovery_level
+from procguard.client.healing.shards import local
 from procguard.client.step.description import Description, wants_repeat
 from procguard.client.step.machine import Round
 from procguard.client.step.recorder import StepRecorder, listed_samples
@@ -77,6 +83,8 @@ class _Step:
     final_generators: dict[str, Any] | None = None
     final_buffers: Buffers = field(default_factory=list)
     """Training continues from these, because after a swap they would be the peer's."""
+    is_rejected: bool = False
+    """Whether the step must start over, because it cannot be repeated."""
 
 
 class _Swap(NamedTuple):
@@ -93,6 +101,7 @@ class GradientChecker:
         repeats_all: whether to repeat outliers that data can explain. That changes a healthy job if its loop
             counts attempts or has its own generator.
         on_outlier: receives the step of each outlier that commits unchecked, unless it is of a usual kind.
+        max_retries: the Manager's limit on consecutive discarded steps.
 
     Attributes:
         wants_repeat: whether to mark the next quorum request. It is the same on all ranks of a replica.
@@ -112,7 +121,10 @@ class GradientChecker:
         audit_every: int | None,
         may_discard: bool,
         on_outlier: Callable[[int], None],
+        max_retries: int | None = None,
     ) -> None:
+        self._model = model
+        self._rejections = Rejections(DISCARDS_MAX if max_retries is None else min(DISCARDS_MAX, max_retries))
         self._repeats_all, self._on_outlier = repeats_all, on_outlier
         self._manager, self._report, self._loop = manager, report, loop_of(manager)
         self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
@@ -148,10 +160,14 @@ class GradientChecker:
         self.wants_repeat, self.batch_number, self._swap, self._norms = False, None, None, None
         quorum = current.quorum if self._may_discard and not self._is_trial else None
         self._is_marked = quorum is not None and wants_repeat(quorum)
+        last = self._step
         self._is_repeat = self._is_marked and self._begin_repeat()
         self._unchecked_because = ""
         self._loop.models.forget_norms()
         if not self._is_repeat:
+            if self._is_marked and last and last.identity[:1] == [number] and not manager.has_healed():
+                # If the data caused the outlier, the discarded attempt must leave no trace on any replica.
+                self._recorder.rewind(last.recording)
             self._recorder.record()
             self._step = None
             if quorum is not None:
@@ -166,7 +182,7 @@ class GradientChecker:
             step.results = step.results or [self._read_norms()]
             if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
                 encoded = step.recording.encoded(step.results)
-            is_intact = not (manager.has_healed() or step.recording.is_modified)
+            is_intact = not (manager.has_healed() or step.recording.is_modified or step.is_rejected)
             if is_intact and step.identity[::2] == [self._number, manager.num_participants()]:
                 length = encoded.length_bytes if encoded else SWAP_BYTES_MAX + 1
                 factor = step.outlier.factor if step.outlier else 0.0
@@ -228,6 +244,8 @@ class GradientChecker:
             return
         elif (obstacle := self._obstacle(outlier)) or step is None:
             self._unchecked_because = obstacle
+            if outlier.is_unexplained and self._has_barrier and manager.is_participating():
+                self._reject_if_applied(outlier, obstacle)
         else:
             step.outlier, self.wants_repeat = outlier, True
             # This class of error blames neither the replica nor the batch.
@@ -236,19 +254,50 @@ class GradientChecker:
                 _log.warning("Step %d will not commit: %s", self._number, reason)
             manager.report_error(CollectiveError(reason, manager.quorum_id()))
 
+    def _reject_if_applied(self, outlier: Outlier, obstacle: str) -> None:
+        """Fail a step that cannot be repeated, unless the script has made its outlier harmless."""
+        manager, step, norm = self._manager, self._step, hypot(*self._norms or ())
+        applied = total_norm(local(each.grad) for each in self._model.parameters() if each.grad is not None)
+        contributors = manager.num_participants() * self._ranks
+        if reason := self._rejections.obstacle(norm, applied, self._state.usual_norm, contributors):
+            self._unchecked_because = f"{obstacle}, and not discarded, because {reason}"
+            return
+        self._rejections.on_discard(norm)
+        self._loop.rejected_step = self._number
+        if step is not None and self._all_check:
+            step.is_rejected = self.wants_repeat = True  # a marked quorum makes the peers rewind too
+        text = self._describe(outlier)
+        _log.warning(
+            "In step %d, %s. The step is discarded, and cannot be checked by a repeat, because %s. Check "
+            "that replica's hardware and data",
+            self._number,
+            text,
+            obstacle,
+        )
+        manager.report_error(FloatingPointError(text))
+
+    @property
+    def _has_barrier(self) -> bool:
+        """Whether the peers wait for this rank's decision before they commit."""
+        return bool(self._manager.confirms_steps or self._manager.num_participants() == 1)
+
+    @property
+    def _all_check(self) -> bool:
+        members = self._manager.members()
+        return all(self._description in Description.from_participant(each).lines for each in members)
+
     def _obstacle(self, outlier: Outlier) -> str:
         """Return why the step cannot be repeated, or an empty string."""
-        manager, recording = self._manager, self._recorder.current
-        has_barrier = manager.confirms_steps or manager.num_participants() == 1
+        recording = self._recorder.current
         obstacles = {
             "unusual data can explain that; check_outliers=True would tell it from faulty hardware": not (
                 self._repeats_all or outlier.is_unexplained
             ),
             "the script loads its own data": not recording.batches,
-            "use_async_quorum, max_retries or pg rules that out": not (self._may_discard and has_barrier),
-            "another replica has no gradient checks": not all(
-                self._description in Description.from_participant(each).lines for each in manager.members()
+            "use_async_quorum, max_retries or pg rules that out": not (
+                self._may_discard and self._has_barrier
             ),
+            "another replica has no gradient checks": not self._all_check,
             "the script has modified its batch in place": recording.is_modified,
             "repeats do not reproduce the script's results": self._discards >= DISCARDS_MAX
             or not (self._is_reproducible or outlier.is_extreme),
@@ -318,6 +367,7 @@ class GradientChecker:
         step = self._step
         if committed:
             self._budget.on_commit(wasted_attempts=self._wasted)
+            self._rejections.on_commit(had_outlier=self._outlier is not None)
             if self._outlier is not None and self._unchecked_because:
                 self._report_unchecked(self._outlier)
             if self._norms:

@@ -22,6 +22,8 @@ NEGLIGIBLE = 1e-4
 """Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
 FAMILIAR_SHAPE, FAMILIAR_SIZE = 0.15, 2.0
 """How far an outlier's distribution over the tensors, and its size, may be from those of a committed one."""
+CLIPPED = 4.0
+"""A script has clipped an outlier if it is this many times smaller than averaging alone would make it."""
 REPEAT_SHARE, CREDIT_MAX = 0.01, 5.0
 REPORT_INTERVAL, REPORT_GROWTH = 100, 10.0
 
@@ -124,6 +126,43 @@ class RepeatBudget:
     def allows(self, outlier: Outlier) -> bool:
         """Familiar outliers only get credit that would otherwise expire."""
         return outlier.is_extreme or self._credit >= (CREDIT_MAX if outlier.is_familiar else 1)
+
+
+class Rejections:
+    """Decides whether to discard a step with an unexplained outlier that cannot be repeated.
+
+    Args:
+        limit: how many attempts at one step may be discarded.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit, self._count = limit, 0
+        self._last_norm = 0.0
+        """That of the last discarded attempt, until a step commits without an outlier."""
+
+    def obstacle(self, norm: float, applied_norm: float, usual_norm: float, contributors: int) -> str:
+        """Return why the step must commit, or an empty string.
+
+        Args:
+            norm: that of this rank's own gradients.
+            applied_norm: that of the averaged gradients, as the script passes them to the optimizer.
+            contributors: how many ranks the average has.
+        """
+        if applied_norm < min(norm / (CLIPPED * contributors), UNEXPLAINED * usual_norm):
+            return "it was clipped or left out before the update"
+        if self._last_norm / EXTREME < norm < self._last_norm * EXTREME:
+            return "it recurred after a discarded attempt"
+        return (
+            "max_retries or the limit on discarded attempts is reached" if self._count >= self._limit else ""
+        )
+
+    def on_discard(self, norm: float) -> None:
+        self._count, self._last_norm = self._count + 1, norm
+
+    def on_commit(self, *, had_outlier: bool) -> None:
+        self._count = 0
+        if not had_outlier:
+            self._last_norm = 0.0
 
 
 class ReportLimit:
