@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import zlib
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, SupportsIndex
 
 import torch
 from torch.utils.data import DataLoader
@@ -15,6 +15,7 @@ from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.data.custom_order import sampler_chain
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import SEED_MODULUS
+from procguard.errors import UsageError
 
 
 def generator_seed(loader: DataLoader[Any]) -> int | None:
@@ -70,11 +71,32 @@ class EpochStarts:
 
 
 class GeneratorOrder:
-    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``."""
+    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``.
 
-    def __init__(self, loader: DataLoader[Any], schedule: BatchSchedule, seed: int) -> None:
-        self._size, self._seed = schedule.order.dataset_size, seed
-        self._starts = EpochStarts(schedule)
+    Args:
+        schedule: the loader's schedule, or just the dataset's size, which may also be passed as ``size``.
+            Without a schedule, the order draws all earlier epochs again after a resume.
+    """
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        schedule: BatchSchedule | int | None = None,
+        seed: int | None = None,
+        *,
+        size: int | None = None,
+    ) -> None:
+        extent = size if schedule is None else schedule
+        if seed is None or extent is None or (schedule is not None and size is not None):
+            raise UsageError(
+                f"GeneratorOrder got schedule={schedule!r}, size={size!r} and seed={seed!r}; pass a seed, "
+                "and either a schedule or a size"
+            )
+        self._seed, self._starts = seed, None
+        if isinstance(extent, SupportsIndex):
+            self._size = int(extent)
+        else:
+            self._size, self._starts = extent.order.dataset_size, EpochStarts(extent)
         self._seeds_workers = loader.generator is not None
         self._is_persistent = loader.persistent_workers
         self._generator, self._next_epoch = torch.Generator().manual_seed(seed), 0
@@ -85,7 +107,8 @@ class GeneratorOrder:
         if epoch not in self._epochs:
             self._seek(epoch)
         while epoch not in self._epochs:
-            self._starts.add(self._key, self._next_epoch, self._generator.get_state())
+            if self._starts:
+                self._starts.add(self._key, self._next_epoch, self._generator.get_state())
             self._epochs[self._next_epoch] = self._draw()
             # Cache one extra epoch, because prefetching runs ahead of the current step.
             self._epochs.pop(self._next_epoch - EPOCH_CACHE_SIZE - 1, None)
@@ -98,7 +121,7 @@ class GeneratorOrder:
         if epoch < self._next_epoch:
             self._generator.manual_seed(self._seed)
             self._next_epoch, self._epochs = 0, {}
-        if found := self._starts.find(self._key, self._next_epoch, epoch):
+        if self._starts and (found := self._starts.find(self._key, self._next_epoch, epoch)):
             self._next_epoch, self._epochs = found[0], {}
             self._generator.set_state(found[1])
 

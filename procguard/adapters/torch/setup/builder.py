@@ -70,9 +70,17 @@ class ReplicaBuilder:
         self.parallelism = Parallelism(*actual)  # a framework may load data before it has the model
 
     def join(
-        self, device: torch.device, load: Any, save: Any, replica_local_keys: Sequence[str]
+        self,
+        device: torch.device,
+        load: Any,
+        save: Any,
+        replica_local_keys: Sequence[str],
+        hooks: Sequence[object] = (),
     ) -> TrainingManager:
-        """State checks ignore ``replica_local_keys``."""
+        """State checks ignore ``replica_local_keys``.
+
+        Release f66c57f3 searched ``hooks`` for code that repairs gradients. The commit now checks for that.
+        """
         arguments = self.options.manager_arguments()
         arguments.update(rank=self.rank, world_size=self.ranks)
         if not arguments.get("pg"):

@@ -16,8 +16,14 @@ from procguard.adapters.torch.model.parameter_groups import local_tensors
 
 
 class Backup:
+    """A copy of an optimizer's parameters and state, from its creation or the last ``take``."""
+
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
+        self.take()
+
+    def take(self) -> None:
+        optimizer = self._optimizer
         self._state = [(key, dict(values)) for key, values in optimizer.state.items()]
         self._groups = [dict(group) for group in optimizer.param_groups]
         values = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
