@@ -98,9 +98,7 @@ class _Patches:
 
         @wraps(original)  # LightningCLI derives its options from the signature
         def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
-            if self._observes():
-                self._prepare_to_observe()
-            elif self.options is not None:
+            if self.options is not None and not self._observes():
                 from procguard.adapters.lightning.auto import replaced_arguments
 
                 replaced = replaced_arguments(kwargs, self.options)
@@ -112,7 +110,27 @@ class _Patches:
 
         module.Trainer.__init__ = initialize
         module.Trainer.fit = self._once_per_directory(module.Trainer.fit, can_continue=True)
-        module.Trainer._run = self._observed(module.Trainer._run, "for_lightning")
+        self._observe_lightning(module.Trainer)
+
+    def _observe_lightning(self, kind: Any) -> None:
+        original_initialize, original_fit = kind.__init__, kind.fit
+
+        @wraps(original_initialize)
+        def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
+            if not self._observes():
+                original_initialize(trainer, *args, **kwargs)
+                return
+            self._prepare_to_observe()
+            _one_world("for_lightning").initialize(original_initialize, trainer, *args, **kwargs)
+
+        @wraps(original_fit)
+        def fit(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._observes():
+                _one_world("for_lightning").use_all_ranks(trainer)
+            return original_fit(trainer, *args, **kwargs)
+
+        kind.__init__, kind.fit = initialize, fit
+        kind._run = self._observed(kind._run, "for_lightning")
 
     def _observes(self) -> bool:
         return self.options is not None and self.observer.is_chosen
@@ -127,11 +145,10 @@ class _Patches:
         @wraps(original)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._observes():
-                module = importlib.import_module(f"procguard.adapters.observers.{observer}")
+                module = _one_world(observer)
                 if module.is_training(trainer, *args, **kwargs):
                     with self.observer.next_training() as training:
-                        if training is not None:
-                            return module.observe(original, trainer, training, *args, **kwargs)
+                        return module.observe(original, trainer, training, *args, **kwargs)
             return original(trainer, *args, **kwargs)
 
         return train
@@ -169,7 +186,7 @@ class _Patches:
             original(*args, **kwargs)
 
         module.Trainer.fit = fit
-        module.Trainer._run = self._observed(module.Trainer._run, "for_lightning")
+        self._observe_lightning(module.Trainer)
 
     def _report(self, change: str) -> None:
         self._has_found_trainer = True
@@ -191,6 +208,11 @@ class _Patches:
                 "Lightning Trainer. For a training loop of your own, use Checkpointer or call prepare() "
                 "instead of using --auto-prepare"
             )
+
+
+def _one_world(module: str) -> Any:
+    """These modules import PyTorch, which must wait until the script has imported its framework."""
+    return importlib.import_module(f"procguard.adapters.observers.{module}")
 
 
 def _is_first_rank() -> bool:

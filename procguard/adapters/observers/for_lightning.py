@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import sys
 from collections.abc import Callable, Iterator
@@ -12,6 +13,8 @@ import torch
 
 from procguard.adapters.observers import values
 from procguard.adapters.observers.choice import Training
+from procguard.adapters.observers.lightning_ranks import arguments_for_all_ranks
+from procguard.adapters.observers.manager import OneWorldManager, offering
 from procguard.adapters.observers.position import DataPosition, for_other_ranks
 from procguard.adapters.observers.training import ObservedTraining, named_by_class, with_progress, wrap
 from procguard.adapters.torch.checkpointing.generators import generator_state, restore_generators
@@ -29,15 +32,35 @@ def is_training(trainer: Any, *_: Any, **__: Any) -> bool:
     return trainer.state.fn == "fit" and not trainer.fast_dev_run and not isinstance(trainer.strategy, own)
 
 
-def observe(run: Method, trainer: Any, plan: Training, *args: Any, **kwargs: Any) -> Any:
+def observe(run: Method, trainer: Any, plan: Training | None, *args: Any, **kwargs: Any) -> Any:
     """Call ``Trainer._run`` for ``fit``."""
-    with ExitStack() as patches:
-        _Observer(trainer, plan, patches)
+    manager = OneWorldManager(lambda: trainer.global_step, has_checkpoints=plan is not None)
+    with offering(manager, trainer.strategy), ExitStack() as patches:
+        if plan is not None:
+            _Observer(trainer, plan, manager, patches)
         return run(trainer, *args, **kwargs)
 
 
+def initialize(original: Method, trainer: Any, *args: Any, **arguments: Any) -> None:
+    """Call ``Trainer.__init__``, and keep the arguments that choose its devices for ``use_all_ranks``."""
+    arguments |= arguments_for_all_ranks(arguments, is_fitting=False)
+    original(trainer, *args, **arguments)
+    connector = trainer._accelerator_connector
+    names = inspect.signature(type(connector)).parameters
+    connector.procguard_arguments = {name: arguments[name] for name in names if name in arguments}
+
+
+def use_all_ranks(trainer: Any) -> None:
+    """Before ``fit``, choose the devices again if the Trainer would ignore the other ranks."""
+    connector = trainer._accelerator_connector
+    arguments = vars(connector).pop("procguard_arguments", None)
+    if arguments is not None and (replaced := arguments_for_all_ranks(arguments, is_fitting=True)):
+        trainer._accelerator_connector = type(connector)(**arguments | replaced)
+
+
 class _Observer:
-    def __init__(self, trainer: Any, plan: Training, patches: ExitStack) -> None:
+    def __init__(self, trainer: Any, plan: Training, manager: OneWorldManager, patches: ExitStack) -> None:
+        self._manager = manager
         self._trainer, self._plan, self._patches = trainer, plan, patches
         self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._position, self._saved = DataPosition(), dict[str, Any]()
@@ -86,7 +109,13 @@ class _Observer:
         ]
         attributes = {"roots": self._roots, "known": known, "always": always, "data": ("datamodule",)}
         self._training = ObservedTraining(
-            self._plan, trainer.strategy.model, trainer.optimizers, attributes, self._read, self._load
+            self._plan,
+            self._manager,
+            trainer.strategy.model,
+            trainer.optimizers,
+            attributes,
+            self._read,
+            self._load,
         )
         self._patches.enter_context(self._training)
         self._total_batches = self._epochs.batch_progress.total.ready

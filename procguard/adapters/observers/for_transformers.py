@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from procguard.adapters.observers.choice import Training
+from procguard.adapters.observers.manager import OneWorldManager, offering
 from procguard.adapters.observers.position import DataPosition, for_other_ranks
 from procguard.adapters.observers.training import ObservedTraining, named_by_class, with_progress, wrap
 from procguard.errors import UsageError
@@ -44,16 +45,20 @@ def is_training(
     return trial is None and not isinstance(trainer, own)
 
 
-def observe(train: Method, trainer: Any, plan: Training, *args: Any, **kwargs: Any) -> Any:
+def observe(train: Method, trainer: Any, plan: Training | None, *args: Any, **kwargs: Any) -> Any:
     """Call ``Trainer.train``. With ``auto_find_batch_size``, it may start its loop several times."""
 
     def run_loop(original: Method, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as patches:
-            _Observer(trainer, plan, patches)
+            assert plan is not None
+            _Observer(trainer, plan, manager, patches)
             return original(*args, **kwargs)
 
-    path = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
-    with ExitStack() as patches:
+    manager = OneWorldManager(lambda: trainer.state.global_step, has_checkpoints=plan is not None)
+    with offering(manager, trainer), ExitStack() as patches:
+        if plan is None:
+            return train(trainer, *args, **kwargs)
+        path = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
         wrap(patches, trainer, "_inner_training_loop", run_loop)
         return train(trainer, _unless_incomplete(path, trainer.args.output_dir), *args[1:], **kwargs)
 
@@ -73,7 +78,8 @@ def _unless_incomplete(path: Any, output_dir: str) -> Any:
 
 
 class _Observer:
-    def __init__(self, trainer: Any, plan: Training, patches: ExitStack) -> None:
+    def __init__(self, trainer: Any, plan: Training, manager: OneWorldManager, patches: ExitStack) -> None:
+        self._manager = manager
         self._trainer, self._plan, self._patches = trainer, plan, patches
         self._position, self._listening = DataPosition(), patches.enter_context(ExitStack())
         self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
@@ -114,7 +120,13 @@ class _Observer:
         attributes = {"roots": self._roots, "known": known, "data": ("data_collator",)}
         attributes["always"] = [f"trainer.{name}" for name in ALWAYS_RESTORED]
         self._training = ObservedTraining(
-            self._plan, trainer.model_wrapped, [trainer.optimizer], attributes, self._read, self._load
+            self._plan,
+            self._manager,
+            trainer.model_wrapped,
+            [trainer.optimizer],
+            attributes,
+            self._read,
+            self._load,
         )
         self._patches.enter_context(self._training)
         self._step = trainer.state.global_step

@@ -10,11 +10,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from procguard.adapters.observers.attributes import Attributes
 from procguard.adapters.observers.choice import LOOP_KEY, Training
 from procguard.adapters.observers.ddp_state import DdpState
+from procguard.adapters.observers.manager import OneWorldManager
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
@@ -26,6 +28,7 @@ from procguard.adapters.torch.model.optimizer_state import optimizers_in
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.client.healing.shards import local
 from procguard.client.progress import pause_progress, report_progress
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.schedule import OVERHEAD
 from procguard.system.logs import once_per_console
@@ -68,12 +71,18 @@ class ObservedTraining(Checkpointer):
     def __init__(
         self,
         training: Training,
+        manager: OneWorldManager,
         model: nn.Module,
         optimizers: Sequence[Any],
         attributes: dict[str, Any],
         read_loop: Callable[[], dict[str, Any]],
         load_loop: Callable[[dict[str, Any]], None],
     ) -> None:
+        if (ranks := TrainerSettings.read().group_world_size or 1) > 1 and not dist.is_initialized():
+            raise UsageError(
+                f"the job has {ranks} ranks, but the Trainer has not joined them, so each would train its "
+                "own model. Give the Trainer a distributed strategy, such as DDP, or start a single rank"
+            )
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
         self._training = training
@@ -83,18 +92,20 @@ class ObservedTraining(Checkpointer):
         own, others = self._optimizers, dict[str, Any]()
         if engine_state(model, own) is None:
             own, others = _divide_optimizers(model, own)
-        known = [*optimizers, *self._optimizers, *attributes.pop("known")]
+        known = [manager, *optimizers, *self._optimizers, *attributes.pop("known")]
         self._attributes = Attributes(model=model, known=known, **attributes)
         self._ddp = DdpState(model)
         state = {
             "ddp": self._ddp,
             "trainable": _state(self._read_trainable, self._load_trainable),
             "attributes": _state(self._attributes.state_dict, self._load_attributes),
+            "registered": manager.registered,
             LOOP_KEY: _state(read_loop, load_loop),
         }
         super().__init__(model=model, optimizer=own or None, state=others | state, **training.options)
         self._copies_in_background = False  # a callback may change the weights through ``.data``
         self._snapshots.announce_earlier_steps(training.earlier_steps)
+        manager.attach(self)
 
     @property
     def is_resuming(self) -> bool:
