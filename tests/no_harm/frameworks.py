@@ -32,7 +32,7 @@ def with_accelerate(habit, directory):
     accelerator.end_training()
 
 
-def with_lightning(habit, directory):
+def with_lightning(habit, directory, callbacks=()):
     class Module(lightning.LightningModule):
         def training_step(self, batch, batch_idx):
             return habit.loss(self.network, **batch)
@@ -54,6 +54,7 @@ def with_lightning(habit, directory):
         max_epochs=EPOCHS,
         gradient_clip_val=habit.max_norm,
         barebones=True,
+        callbacks=list(callbacks),
     ).fit(module, DataLoader(habit, BATCH))
 
 

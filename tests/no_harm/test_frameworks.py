@@ -12,7 +12,9 @@ pytest.importorskip("transformers")
 
 from accelerate.state import AcceleratorState, GradientState
 
+from procguard.snapshots.directory import CheckpointDirectory
 from tests.compatibility.release import LATEST, REPOSITORY, SECOND_LATEST, unpack
+from tests.harness.auto_prepare import auto_prepared
 from tests.no_harm import frameworks, habits, loops
 from tests.no_harm.gate import assert_unchanged, printed_results, result_of
 
@@ -31,6 +33,15 @@ def reset_accelerate():
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_a_habit_changes_nothing(script, habit, tmp_path):
     assert_unchanged(script, habit, tmp_path)
+
+
+@pytest.mark.parametrize("habit", [*habits.HABITS, habits.Dropout])
+@pytest.mark.parametrize("script", SCRIPTS[1:])
+def test_a_habit_changes_nothing_under_auto_prepare(script, habit, tmp_path):
+    expected = result_of(script, habit, None)
+    with auto_prepared(tmp_path):
+        assert result_of(script, habit, None) == expected
+    assert CheckpointDirectory(tmp_path).steps() == [habits.EPOCHS * habits.SAMPLES // habits.BATCH]
 
 
 @pytest.mark.sample(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -51,15 +52,19 @@ class World:
         if started[-1].wait() < 0:
             self.job.kill(started)
         codes = self.job.wait(started)
-        self.output += "".join(each.output for each in started)
+        self.output += (output := "".join(each.output for each in started))
+        self.resumed_steps = re.findall(r"Resuming from the checkpoint \S+step-0*([1-9]\d*)", output)
         return codes
 
     def result(self, name, ranks=2, faults="", **variables):
-        for fault in filter(None, faults.split(",")):
+        """Run into each of the faults, and then to the end. Every attempt after a fault must resume."""
+        for number, fault in enumerate(filter(None, faults.split(","))):
             codes = self.attempt(name, ranks, FAULTS=faults, **variables)
+            assert not number or self.resumed_steps, self.job.logs()
             assert (self.job.directory / name / fault).exists(), self.job.logs()
             assert "KILL" in fault or codes == [143] * ranks, self.job.logs()
         assert self.attempt(name, ranks, **variables) == [0] * ranks, self.job.logs()
+        assert not faults or self.resumed_steps, self.job.logs()
         return results_in(self.job.directory / name, ranks)
 
 
