@@ -19,7 +19,14 @@ RELEASES = sorted(path.name for path in RECORDS.iterdir())
 LEGACY = "b3093b4"
 """The only release whose wire protocol is incompatible with the current code."""
 OLDER, PREVIOUS, SECOND_LATEST, LATEST = "25e89d7", "cbe6172f", "ddb7537c", "f66c57f3"
-RECORDERS = {"surface.py": "api.json", "write_stored_files.py": "stored", "write_jobs.py": "jobs.tar.xz"}
+WITH_JOB_KEY = "13b36b59"
+"""Follows ``LATEST``. It is the first release that has job keys and observes a trainer without replicas."""
+RECORDERS = {
+    "surface.py": "api.json",
+    "write_stored_files.py": "stored",
+    "write_jobs.py": "jobs.tar.xz",
+    "write_one_world_jobs.py": "one_world.tar.xz",
+}
 
 
 def unpack(release: str, directory: Path) -> Path:

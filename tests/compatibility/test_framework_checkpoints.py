@@ -6,14 +6,20 @@ import json
 
 import pytest
 
-from tests.compatibility.release import HERE, OLDER, PREVIOUS
+from tests.compatibility.release import HERE, OLDER, PREVIOUS, WITH_JOB_KEY
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning and Transformers emit unrelated warnings.
-@pytest.mark.chaos
-@pytest.mark.parametrize("release", [OLDER, PREVIOUS])
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(OLDER, marks=pytest.mark.chaos),
+        PREVIOUS,
+        pytest.param(WITH_JOB_KEY, marks=pytest.mark.chaos),
+    ],
+)
 def test_checkpoints_of_an_earlier_release_resume_mid_epoch(
     release, start, lighthouse, tmp_path, monkeypatch
 ):

@@ -13,7 +13,7 @@ import shutil
 
 import pytest
 
-from tests.compatibility.release import HERE, LATEST, LEGACY, OLDER, PREVIOUS, REPOSITORY
+from tests.compatibility.release import HERE, LATEST, LEGACY, OLDER, PREVIOUS, REPOSITORY, WITH_JOB_KEY
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
@@ -21,6 +21,8 @@ pytestmark = pytest.mark.slow
 
 TRAINER = HERE / "trainer.py"
 PAIRS = [
+    (WITH_JOB_KEY, "current"),
+    ("current", WITH_JOB_KEY),
     (LATEST, "current"),
     ("current", LATEST),
     (PREVIOUS, "current"),

@@ -17,7 +17,7 @@ import pytest
 
 from procguard.aliases import ALIASES
 from tests.compatibility import surface
-from tests.compatibility.release import LATEST, RECORDS, RELEASES, REPOSITORY, SECOND_LATEST
+from tests.compatibility.release import LATEST, RECORDS, RELEASES, REPOSITORY, SECOND_LATEST, WITH_JOB_KEY
 
 SNAPSHOTS = {release: json.loads((RECORDS / release / "api.json").read_text()) for release in RELEASES}
 FRAMEWORKS = {
@@ -27,6 +27,7 @@ FRAMEWORKS = {
     "lightning": "lightning",
     "transformers": "transformers",
 }
+INTEGRATIONS = ("accelerate", "lightning", "transformers", "torchft")
 SUPERSEDED = {
     # Release 25e89d7 changed these signatures, and the current code follows that release.
     "b3093b4": r"Manager\(quorum_timeout=.*|TrainerSettings\(\w+@\d+\)",
@@ -141,22 +142,36 @@ def test_importing_a_nonexistent_module_raises_module_not_found_error():
         import_module("procguard.core.missing")
 
 
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("release", [SECOND_LATEST, LATEST])
-def test_every_module_path_of_the_last_releases_can_be_imported(release):
-    pytest.importorskip("torch")
+def moved_modules(release):
+    """Return the modules of a release that no file of the same name provides today."""
     with tarfile.open(RECORDS / release / "source.tar.xz") as archive:
         paths = [
             re.fullmatch(r"(?:\./)?(procguard/.*?)(/__init__)?\.py", each) for each in archive.getnames()
         ]
     names = [each[1].replace("/", ".") for each in paths if each]
-    moved = [each for each in names if not list(REPOSITORY.glob(each.replace(".", "/") + ".py"))]
-    needs_more = ("accelerate", "lightning", "transformers", "torchft")
+    return [each for each in names if not list(REPOSITORY.glob(each.replace(".", "/") + ".py"))]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("release", [SECOND_LATEST, LATEST, WITH_JOB_KEY])
+def test_every_module_path_of_the_last_releases_can_be_imported(release):
+    pytest.importorskip("torch")
+    moved = moved_modules(release)
     assert release != "ddb7537c" or "procguard.adapters.torch.ddp" in moved
     for name in moved:
-        if not name.endswith(needs_more):
+        if not name.endswith(INTEGRATIONS):
             import_module(name)
     assert import_module("procguard.adapters.torch.ddp") is import_module(
         "procguard.adapters.torch.gradients.ddp"
     )
     assert import_module("procguard.adapters.torch.loop").Share.__name__ == "Contribution"
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("framework", INTEGRATIONS)
+def test_the_module_paths_that_need_a_framework_can_be_imported(framework):
+    pytest.importorskip(framework)
+    for name in moved_modules(WITH_JOB_KEY):
+        if name.endswith(framework):
+            import_module(name)

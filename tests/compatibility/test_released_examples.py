@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compatibility.release import LATEST, LEGACY, OLDER, PREVIOUS, RELEASES
+from tests.compatibility.release import LATEST, LEGACY, OLDER, PREVIOUS, RELEASES, WITH_JOB_KEY
 
 pytestmark = pytest.mark.slow
 
@@ -24,11 +24,11 @@ EXAMPLES = [
 ]
 SLOW = [
     (LEGACY, *DDP),
-    *((release, *example) for release in (OLDER, PREVIOUS, LATEST) for example in EXAMPLES),
+    *((release, *example) for release in (OLDER, PREVIOUS, LATEST, WITH_JOB_KEY) for example in EXAMPLES),
 ]
 SLOW += [
     (each, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss")
-    for each in (PREVIOUS, LATEST)
+    for each in (PREVIOUS, LATEST, WITH_JOB_KEY)
 ]
 
 

@@ -41,5 +41,7 @@ with tempfile.TemporaryDirectory() as temporary, tempfile.TemporaryDirectory() a
             path.write_bytes(client.get(each["path"]).bytes())
     finally:
         server.kill()
+    for key in list(root.rglob("job.key")):  # the repository contains no secrets; see test_job_commands.py
+        key.unlink()
     with tarfile.open(Path(sys.argv[1]), "w:xz") as archive:
         archive.add(root, ".")
