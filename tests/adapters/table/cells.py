@@ -17,7 +17,7 @@ import pytest
 from procguard.snapshots import keeper
 from tests.adapters.table.runs import TIMEOUT, Record, Run
 from tests.adapters.table.task import STEPS, STEPS_PER_EPOCH, Recipe, reference
-from tests.adapters.table.wrong_results import OUTLASTS_ITS_PEER, WRONG_RESULTS
+from tests.adapters.table.wrong_results import OUTLASTS_ITS_PEER, WRONG_RESULTS, KnownWrongResult
 
 EXPLICIT_FORM = re.compile(r"loader\.epochs\(|manager\.steps\(")
 EARLY, BOUNDARY, MIDDLE = 2, 2 * STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH + 1
@@ -151,7 +151,15 @@ RESUMES = ("resume_in_first_epoch", "resume_mid_epoch", "resume_at_boundary")
 
 
 def cells(scripts, restarts):
-    return [pytest.param(script, each, id=f"{script.name}-{each}") for script in scripts for each in restarts]
+    return [cell(script, restart) for script in scripts for restart in restarts]
+
+
+def cell(script, restart):
+    marks = []
+    if wrong := WRONG_RESULTS.get(script.name, {}).get(restart):
+        reason = f"ProcGuard cannot tell what this loop means: {wrong}"
+        marks.append(pytest.mark.xfail(reason=reason, raises=KnownWrongResult, strict=True))
+    return pytest.param(script, restart, id=f"{script.name}-{restart}", marks=marks)
 
 
 def difference(slices, recipe):
@@ -186,6 +194,7 @@ def check(script, restart, directory, job):
         assert script.promise is Promise.AMBIGUOUS or is_past_end
         assert hints[0], "the first run did not warn"
         assert difference(slices[:1], script.recipe) is None
+        raise KnownWrongResult(problem)
     if script.promise is Promise.EXPLICIT:
         assert not any(hints)
         assert restart != "rerun_finished_job" or not slices[0].record.warnings

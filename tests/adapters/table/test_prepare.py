@@ -13,6 +13,7 @@ from tests.adapters.table import with_prepare
 from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, RESUMES, Promise, cells, check
 from tests.adapters.table.runs import Processes, Threads
 from tests.adapters.table.with_prepare import BODY_SCRIPTS, JOIN_SCRIPTS, LOOP_SCRIPTS, RESUME_SCRIPTS
+from tests.adapters.table.wrong_results import WRONG_RESULTS, KnownWrongResult
 from tests.harness.forkserver import ForkServer
 
 WITH_TWO_RANKS = (
@@ -52,6 +53,16 @@ def test_cell(script, restart, tmp_path, patient_lighthouse):
 )
 def test_loop_resumes_within_an_epoch(script, tmp_path):
     check(script, "resume_mid_epoch", tmp_path, None)
+
+
+@pytest.mark.slow
+def test_only_the_stated_wrong_result_is_an_expected_failure(tmp_path, monkeypatch):
+    (script,) = [each for each in LOOP_SCRIPTS if each.name == "prepare-while_checks_a_local_step-Usual"]
+    with pytest.raises(KnownWrongResult):
+        check(script, "resume_mid_epoch", tmp_path / "stated", None)
+    monkeypatch.setitem(WRONG_RESULTS, script.name, {"resume_mid_epoch": "run 2 trained 11 steps"})
+    with pytest.raises(pytest.fail.Exception, match="run 2 trained 12 steps"):
+        check(script, "resume_mid_epoch", tmp_path / "other", None)
 
 
 @pytest.mark.slow

@@ -2,9 +2,16 @@
 
 ProcGuard cannot tell what these scripts mean, so their first run must warn and name the explicit form. Each
 pattern matches what ``cells.difference`` returns. A snapshot may be of the last step or of the one before.
+
+These cells are strict expected failures, but only with the stated result. Any other result fails the test.
 """
 
 from __future__ import annotations
+
+
+class KnownWrongResult(Exception):
+    """A cell has exactly the wrong result that ``WRONG_RESULTS`` states."""
+
 
 OTHER_WEIGHTS = "trained on the right samples, but its weights differ"
 OUTLASTS_ITS_PEER = "too few replicas are ready"
