@@ -13,7 +13,7 @@ from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import format_of
 from procguard.snapshots.storage.locations import locate, storage_at
-from tests.compatibility.release import HERE, RECORDS
+from tests.compatibility.release import HERE, RECORDS, WITH_JOB_KEY
 from tests.harness.job import PROCGUARD_RUN
 from tests.snapshots.conftest import (  # noqa: F401  # fixtures
     azure_url,
@@ -43,13 +43,17 @@ def printed(*words):
     return json.loads(result.stdout)
 
 
-def test_everything_opens(released_report, place):  # noqa: F811
+def test_everything_opens(release, released_report, place):  # noqa: F811
     assert printed("checkpoints", "verify", place)["ok"]
     assert printed("checkpoints", "list", place)["finished"] is False
     directory = CheckpointDirectory(locate(place))
     assert format_of(directory.read(directory.steps()[0])[0]) == (1 if "://" in place else 2)
     lease = read_lease(locate(place))
-    assert lease.is_released and lease.address and lease.outcome.outcome.name == "STOPPED"
+    assert lease.is_released and lease.address
+    if release == WITH_JOB_KEY:  # it stored no outcome for this job, which has only one node
+        assert lease.outcome is None and lease.key
+    else:
+        assert lease.outcome.outcome.name == "STOPPED"
     assert released_report["failures"] == 1
     assert printed("report", place).items() >= (released_report | {"directory": place}).items()
 
