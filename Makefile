@@ -125,6 +125,7 @@ nemesis: $(INTEGRATIONS_READY)
 	$(BIN)/python -m nemesis --nodes
 	$(BIN)/python -m nemesis --bucket
 	$(BIN)/python -m nemesis --overlap
+	$(BIN)/python -m nemesis --one-world
 
 # The environments, and then a 20-minute sample of chaos and nemesis. SEED=n repeats one.
 release-check: $(INTEGRATIONS_READY)

@@ -1,4 +1,4 @@
-"""Inject seeded faults into real ``procguard-run --replicas`` jobs, and check them against plain PyTorch."""
+"""Inject seeded faults into real ``procguard-run`` jobs, and check them against plain PyTorch."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from nemesis.bucket import schedule as bucket
 from nemesis.faults import FAULTS
 from nemesis.layout import LAYOUTS, Layout
 from nemesis.node_loss.schedule import SCENARIOS, make_node_plan
+from nemesis.one_world import schedule as one_world
 from nemesis.overlap import schedule as overlap
 from nemesis.plan import Feature, Plan, Settings
 from nemesis.runner import run_plans
@@ -28,6 +29,7 @@ NODE_MODES = {
     "nodes": (make_node_plan, len(SCENARIOS)),
     "bucket": (bucket.make_bucket_plan, len(bucket.SCENARIOS)),
     "overlap": (overlap.make_overlap_plan, len(overlap.SCENARIOS)),
+    "one-world": (one_world.make_world_plan, len(one_world.SCENARIOS)),
 }
 """By option: the function that plans a seed, and the default number of seeds."""
 
@@ -50,6 +52,11 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help=f"start two faults within two seconds ({len(overlap.SCENARIOS)} seeds by default)",
     )
+    add(
+        "--one-world",
+        action="store_true",
+        help=f"overlap two faults in jobs without replicas ({len(one_world.SCENARIOS)} seeds by default)",
+    )
     add("--report", action="store_true", help="compare the report's lost time with the commit times")
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
@@ -58,6 +65,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--list", action="store_true", help="describe the faults and exit")
     add("--dry-run", action="store_true", help="print each seed's layout and faults and exit")
     names = [module.name for module in pkgutil.iter_modules(scripts.__path__)]
+    names = [name for name in names if name not in {each[0] for each in one_world.SCENARIOS}]
     add("--script", choices=names, default=defaults.script, help="the training script (default: %(default)s)")
     add("--run-args", default="", help="more options for procguard-run, as in --run-args=--warm-restart")
     for name, default, meaning in (
@@ -79,7 +87,7 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
     )
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
-    modes = [name for name in NODE_MODES if getattr(options, name)]
+    modes = [name for name in NODE_MODES if getattr(options, name.replace("-", "_"))]
     if len(modes) > 1:
         raise ValueError(f"--{modes[1]} also loses nodes. Remove --{modes[0]}.")
     if modes:
@@ -107,6 +115,9 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
 def _check_machine(plans: list[Plan]) -> None:
     if importlib.util.find_spec("torch") is None:
         raise ValueError("PyTorch is not installed. Run: pip install -e '.[torch]'")
+    for script, package in one_world.FRAMEWORKS.items():
+        if any(plan.settings.script == script for plan in plans) and not importlib.util.find_spec(package):
+            raise ValueError(f"{package} is not installed. Run: pip install -e '.[{package}]'")
     if any(Feature.BUCKET in plan.features for plan in plans):
         if importlib.util.find_spec("obstore") is None:
             raise ValueError("obstore is not installed. Run: pip install -e '.[bucket]'")
@@ -117,7 +128,7 @@ def _check_machine(plans: list[Plan]) -> None:
             network.check_support()
         except network.NetworkError as error:
             fix = (
-                "omit --nodes, --bucket and --overlap"
+                "omit --nodes, --bucket, --overlap and --one-world"
                 if Feature.NODE_LOSS in plans[0].features
                 else "pass a layout such as --layout 2x2"
             )
@@ -160,7 +171,9 @@ def main(arguments: list[str] | None = None) -> int:
             print(result, file=progress, flush=True)
     results.sort(key=lambda result: result.seed)
     failed = [result.seed for result in results if result.violations]
-    summary = f"{len(results) - len(failed)} of {len(results)} seeds passed."
+    expected = sum(bool(result.expected_failure) for result in results if not result.violations)
+    summary = f"{len(results) - len(failed) - expected} of {len(results)} seeds passed."
+    summary += f" Expected failures: {expected}." * bool(expected)
     print(f"{summary} Failed: {' '.join(map(str, failed))}" if failed else summary, file=progress)
     if options.json:
         print(msgspec.json.format(msgspec.json.encode({"passed": not failed, "seeds": results})).decode())

@@ -51,6 +51,7 @@ class Directory:
         self.log = path / "nemesis.log"
         self.last_step = path / "last_step.json"
         self.checkpoints = path / "checkpoints"
+        self.reference = path / "reference"
         self.hang_lock = path / "hang.lock"
         self.pause = path / "pause"
         self._events: list[Event] = []

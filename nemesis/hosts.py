@@ -7,10 +7,12 @@ other files are shared, as on a network file system. There is no DNS server and 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 from uuid import uuid4
@@ -126,6 +128,14 @@ class Hosts:
         (shell,) = psutil.Process(self._commands[host].pid).children()
         # The shell also adopts the host's orphans, which are younger.
         min(shell.children(), key=psutil.Process.create_time).terminate()
+
+    def kill(self, host: int, pid: int) -> None:
+        """Send SIGKILL to the process that has this ID on a host, if it is still running."""
+        for process in psutil.Process(self._commands[host].pid).children(recursive=True):
+            with suppress(psutil.Error, OSError):
+                status = Path(f"/proc/{process.pid}/status").read_text()
+                if re.search(rf"^NSpid:.*\t{pid}$", status, re.MULTILINE):
+                    process.kill()
 
     def close(self) -> None:
         """Kill all processes and delete the namespaces."""

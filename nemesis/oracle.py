@@ -9,13 +9,15 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from nemesis.plan import Feature, Plan
+from nemesis.plan import Feature, Limitation, Plan
 from nemesis.record import Episode, Event, Kind, Record
 
 TOLERANCE = 1e-8
 STOPPED = 143
 REPEATED_MAX = 2
 """The maximum number of steps that a job may lose if it takes a snapshot in every step."""
+REPEATED_BY_DEFAULT_MAX = 20
+"""That maximum with default settings, with which the cost of a snapshot or a mirror decides its interval."""
 _COUNT = re.compile(r"(?<![\w:.,-])(?<!replica )\d+(?:,\d{3})*(?![\w-]|[:.]\d)", re.IGNORECASE)
 """A number that is not part of a timestamp, an address or a replica's name."""
 
@@ -51,29 +53,40 @@ def violations(run: Run) -> list[str]:
     return [*(problem for check in checks for problem in check(run)), *run.record.problems]
 
 
+def unexpected(found: list[str], limitation: Limitation | None) -> list[str]:
+    """Return the violations that a known limitation does not explain. Its absence is one."""
+    if limitation is None:
+        return found
+    if not any(limitation.symptom in each for each in found):
+        return [*found, f"the expected failure did not occur; remove it from the schedule: {limitation.name}"]
+    return [each for each in found if limitation.symptom not in each]
+
+
 def check_weights(run: Run) -> Iterator[str]:
     """Every rank's weights equal the reference after every commit, and at the end."""
     events = run.events("commit", "final")
     # After a rollback, the corrupted step can have the number of an earlier, correct one.
     corrupted_at = min((event.began for event in events if event.corrupted), default=math.inf)
     before, after = run.reference, run.corrupted_reference or run.reference
+    is_exact = Feature.ONE_WORLD in run.plan.features
+    tolerance, source = (0.0, "torchrun's") if is_exact else (TOLERANCE, "plain PyTorch")
     wrong = [
         event
         for event in events
-        if not _matches(event, (before if event.time < corrupted_at else after)(event.step))
+        if not _matches(event, (before if event.time < corrupted_at else after)(event.step), tolerance)
     ]
     if wrong:
         first = wrong[0]
         yield (
             f"{run.episode_at(first.time).fault}: the weights of replica {first.replica}, rank {first.rank} "
-            f"differ from plain PyTorch at step {first.step} ({len(wrong)} mismatches in all)"
+            f"differ from {source} at step {first.step} ({len(wrong)} mismatches in all)"
         )
 
 
-def _matches(event: Event, expected: Sequence[float]) -> bool:
+def _matches(event: Event, expected: Sequence[float], tolerance: float) -> bool:
     values = [(start + index, value) for start, piece in event.weights for index, value in enumerate(piece)]
-    return bool(values) and all(
-        value is not None and abs(value - expected[index]) < TOLERANCE for index, value in values
+    return bool(values and expected) and all(
+        value is not None and abs(value - expected[index]) <= tolerance for index, value in values
     )
 
 
@@ -104,6 +117,9 @@ def check_rollbacks(run: Run) -> Iterator[str]:
         saved = [event.step for event in run.events("checkpoint") if event.time < episode.began]
         if not episode.destroys_state:
             yield f"{what}, although the fault spared replicas {sorted(episode.holders - episode.killed)}"
+        elif Feature.ONE_WORLD in run.plan.features:
+            if reached - resumed > REPEATED_BY_DEFAULT_MAX:
+                yield f"{what}, instead of resuming from a recent snapshot"
         elif Feature.BUILT_IN in run.plan.features:
             if reached - resumed > REPEATED_MAX:
                 yield f"{what}, although it takes a snapshot in every step"

@@ -11,6 +11,7 @@ from nemesis.layout import Layout
 class Feature(Enum):
     """A part of the training script that is enabled only for the faults that need it."""
 
+    AUTO_PREPARE = "--auto-prepare"
     AUTO_TIMEOUT = "progress_timeout"
     """Sets ``progress_timeout="auto"``, as ``checkpoint_dir`` does."""
     BALLAST = "ballast"
@@ -19,6 +20,7 @@ class Feature(Enum):
     """The checkpoint directory is in MinIO. The faults are those of ``bucket.schedule``."""
     BUILT_IN = "checkpoint_dir"
     """Selects the script ``built_in``, which takes a snapshot in every step."""
+    CHECKPOINTER = "Checkpointer"
     CHECKPOINTS = "checkpoints"
     DEBIAN_NAMES = "debian names"
     """Each node's own name resolves to loopback."""
@@ -31,6 +33,8 @@ class Feature(Enum):
     """Like ``DEBIAN_NAMES``, and the other nodes' names do not resolve."""
     NODE_LOSS = "node loss"
     """Runs on ``Hosts``. The faults are those of ``node_loss.schedule``."""
+    ONE_WORLD = "one world"
+    """Default settings and no replicas. The faults are those of ``one_world.schedule``."""
     OVERLAP = "overlap"
     """The faults are those of ``overlap.schedule``."""
     SPARE = "spare"
@@ -52,6 +56,14 @@ class Settings:
 
 
 @dataclass(frozen=True)
+class Limitation:
+    """A strict expected failure: some violation must contain ``symptom``. Any other violation still counts."""
+
+    name: str
+    symptom: str
+
+
+@dataclass(frozen=True)
 class Plan:
     """One run: ``faults`` hit one job in this order. The seed also selects their victims and timing."""
 
@@ -60,3 +72,4 @@ class Plan:
     faults: tuple[str, ...]
     features: frozenset[Feature] = frozenset()
     settings: Settings = Settings()
+    limitation: Limitation | None = None

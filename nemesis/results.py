@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from nemesis import lost_time, oracle
 from nemesis.directory import Directory, read
+from nemesis.one_world import torchrun
 from nemesis.plan import Feature, Plan, Settings
 from nemesis.record import Record
 
@@ -38,15 +39,17 @@ class Result(Struct):
     logs: str | None
     reported_lost_s: float | None = None
     measured_lost_s: float | None = None
+    expected_failure: str | None = None
 
     def __str__(self) -> str:
-        outcome = "FAIL" if self.violations else "ok  "
+        outcome = "FAIL" if self.violations else "xfail" if self.expected_failure else "ok  "
         lines = [
             f"{outcome} seed {self.seed}, {self.layout}: {' '.join(self.faults)} "
             f"({self.commits} commits, {self.seconds:.0f} s, {self.cpu_seconds:.0f} s of CPU)",
             *(f"     undetected, as documented: {note}" for note in self.undetected),
             *(f"     {violation}" for violation in self.violations),
         ]
+        lines += [f"     expected failure: {self.expected_failure}"] if self.expected_failure else []
         if (reported_s := self.reported_lost_s) is not None:
             lines += [f"     lost time: {reported_s:.2f} s reported, {self.measured_lost_s:.2f} s measured"]
         lines += [f"     logs: {self.logs}"] if self.logs else []
@@ -60,7 +63,8 @@ def command_for(plan: Plan) -> str:
     settings, defaults = plan.settings, Settings()
     if Feature.NODE_LOSS in plan.features:
         mode = "--bucket" if Feature.BUCKET in plan.features else "--nodes"
-        words = ["--overlap" if Feature.OVERLAP in plan.features else mode, words[0]]
+        mode = "--overlap" if Feature.OVERLAP in plan.features else mode
+        words = ["--one-world" if Feature.ONE_WORLD in plan.features else mode, words[0]]
         defaults = Settings(settings.script)
     options = {
         "script": (settings.script, defaults.script),
@@ -79,7 +83,10 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
     plan, record = directory.read_plan(), read(directory.record, Record) or Record()
     commits = [event for event in directory.events() if event.kind == "commit"]
     corrupted = frozenset((each.step, sample) for each in commits for sample in each.corrupted)
-    references = _reference(frozenset()).weights, _reference(corrupted).weights
+    if Feature.ONE_WORLD in plan.features:
+        references = [torchrun.weights_in(directory)]
+    else:
+        references = [_reference(frozenset()).weights, _reference(corrupted).weights]
     run = oracle.Run(plan, record, directory.events(), directory.console.read_bytes(), *references)
     violations = oracle.violations(run) if record.episodes else []
     if exit_code:
@@ -92,7 +99,7 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
         seed=plan.seed,
         layout=str(plan.layout),
         faults=plan.faults,
-        violations=violations,
+        violations=oracle.unexpected(violations, plan.limitation),
         undetected=[f"{each.fault}: {each.undetected}" for each in record.episodes if each.undetected],
         commits=len(commits),
         last_step=record.last_step,
@@ -103,6 +110,7 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
         logs=str(directory.path),
         reported_lost_s=reported_s,
         measured_lost_s=measured_s,
+        expected_failure=plan.limitation.name if plan.limitation else None,
     )
 
 

@@ -56,6 +56,7 @@ def commands(seed, budget_s, pytest_arguments, elapsed_s):
 
     yield nemesis("--checkpoints")
     yield nemesis("--overlap")
+    yield nemesis("--one-world")
     yield nemesis()
     while elapsed_s() < NEMESIS_UNTIL * budget_s:
         yield nemesis()

@@ -22,7 +22,7 @@ def planned(seed, budget_s):
 def test_a_larger_budget_extends_the_nemesis_jobs_of_the_same_seed():
     short, long = planned(7, 1)[2:], planned(7, 1200)[2:]
     assert len(short) < len(long) and long[: len(short)] == short != planned(8, 1)[2:]
-    assert "--checkpoints" in short[0] and "--overlap" in short[1] and short[2][1] == "--seed"
+    assert [words[1] for words in short[:4]] == ["--checkpoints", "--overlap", "--one-world", "--seed"]
 
 
 @pytest.mark.slow

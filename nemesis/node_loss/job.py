@@ -37,7 +37,7 @@ class NodeJob(ObservedJob):
         features = self.plan.features
         names = Names.DEBIAN if Feature.DEBIAN_NAMES in features else Names.ALL
         names = Names.NONE if Feature.NO_NAMES in features else names
-        count = self.layout.nodes + len(self.plan.faults)
+        count = self.layout.nodes + sum(len(fault.split("+")) for fault in self.plan.faults)
         self._hosts = stack.enter_context(closing(Hosts(count, directory.path, names)))
         self._checkpoint_dir = str(directory.checkpoints)
         self._unused = iter(range(count))
@@ -65,7 +65,11 @@ class NodeJob(ObservedJob):
         words = [f"--nnodes={'1:' * (Feature.ELASTIC in features)}{layout.nodes}"]
         words += [f"--nproc-per-node={layout.ranks // layout.span}"]
         has_replicas = layout.replicas > 1 or Feature.ONE_REPLICA in features
-        words += [f"--replicas={layout.replicas}" if has_replicas else "--max-restarts=3"]
+        if has_replicas:
+            words += [f"--replicas={layout.replicas}"]
+        elif Feature.ONE_WORLD not in features:
+            words += ["--max-restarts=3"]
+        words += ["--auto-prepare"] * (Feature.AUTO_PREPARE in features)
         if Feature.MASTER_ADDR in features:
             words += [f"--master-addr={host_name(0)}", f"--node-rank={node}"]
         else:
@@ -81,6 +85,9 @@ class NodeJob(ObservedJob):
 
     def check_end(self) -> None:
         """Check what the job has left behind. The oracle checks the rest."""
+
+    def write_reference(self) -> None:
+        """Prepare what the oracle compares the weights with, after the job's processes have exited."""
 
     def lose(self, victim: str, replacement: str) -> None:
         """Inject a fault of ``schedule``, and wait until the job trains at the size that remains."""

@@ -13,11 +13,14 @@ from nemesis.bucket.job import BucketJob
 from nemesis.directory import Directory, publish
 from nemesis.node_loss.job import NodeJob
 from nemesis.observed_job import Abandoned
+from nemesis.one_world.job import WorldJob
 from nemesis.overlap.job import DiskJob, OutageJob
 from nemesis.plan import Feature
 
 
 def _job_class(features: frozenset[Feature]) -> type[NodeJob]:
+    if Feature.ONE_WORLD in features:
+        return WorldJob
     if Feature.OVERLAP in features:
         return OutageJob if Feature.BUCKET in features else DiskJob
     return BucketJob if Feature.BUCKET in features else NodeJob
@@ -44,9 +47,12 @@ def main(directory: Directory) -> None:
     with ExitStack() as stack:
         job = _job_class(directory.read_plan().features)(directory, stack)
         try:
-            _run(job)
-        except Abandoned as error:
-            job.check(False, f"{error}; running nodes: {job.launchers()}")
+            try:
+                _run(job)
+            except Abandoned as error:
+                job.check(False, f"{error}; running nodes: {job.launchers()}")
+            processes.kill_all()
+            job.write_reference()
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             job.record.cpu_s = processes.kill_all()

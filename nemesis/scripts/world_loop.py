@@ -1,0 +1,51 @@
+"""A DDP or FSDP2 loop with a ``Checkpointer`` that has default settings, for ``--one-world``."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import nullcontext
+
+import torch
+import torch.distributed as dist
+
+from nemesis import problem
+from nemesis.one_world import training
+from nemesis.plan import Feature
+from nemesis.worker import Worker
+
+
+def main(worker: Worker) -> None:
+    """Train to the last step. The reference's plan has no ``Checkpointer``."""
+    dist.init_process_group("gloo")
+    module, dataset = training.build(worker)
+    if worker.plan.layout.fsdp:
+        from torch.distributed.fsdp import fully_shard  # slow to import
+
+        model = fully_shard(module, mesh=dist.device_mesh.init_device_mesh("cpu", (worker.world_size,)))
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(module)
+    optimizer, scheduler = problem.optimize(model)
+    checkpointer = None
+    if Feature.CHECKPOINTER in worker.plan.features:
+        from procguard.adapters.torch import Checkpointer
+
+        checkpointer = Checkpointer(None, model, optimizer, {"scheduler": scheduler})
+    with checkpointer or nullcontext():
+        step = checkpointer.step if checkpointer else 0
+        while step < worker.last_step():
+            rows = [dataset[index] for index in torch.randint(len(dataset), [problem.BATCH]).tolist()]
+            optimizer.zero_grad()
+            model(**torch.utils.data.default_collate(rows))["loss"].backward()
+            optimizer.step()
+            scheduler.step()
+            step += 1
+            training.commit(worker, step, module)
+            if checkpointer:
+                checkpointer.end_step()
+    worker.log("final", step, weights=worker.weights(module))
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(Worker(sys.argv[1]))
