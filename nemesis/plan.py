@@ -57,7 +57,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Limitation:
-    """A strict expected failure: some violation must contain ``symptom``. Any other violation still counts."""
+    """A strict expected failure: some violation must contain ``symptom``. Other violations still count."""
 
     name: str
     symptom: str
