@@ -85,20 +85,23 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
     paths: dict[str, KeyPath] = {}
     nodes: dict[str, TensorNode] = {}
     boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
+    aliases: dict[str, TensorNode] = {}  # entries that refer to the unsharded tensor of an earlier entry
+    records: dict[tuple[str, int], tuple[str, tuple[int, int]]] = {}
     position = 0
     yield (
         METADATA,
         _HEADER + _instance("metadata", "Metadata") + pickle.MARK + _emit("storage_data") + pickle.MARK,
     )
     for part in parts:
-        for path, value in leaves(skeleton(part)):
-            key = value.key if isinstance(value, TensorNode) else _joined(path)
+        for key, path, value in _entries(part):
             if key in paths:
                 continue
             # DCP rejects different paths that flatten to the same key.
             paths[key] = path if key == _joined(path) else (key,)
-            if isinstance(value, TensorNode):
+            if isinstance(value, TensorNode) and value.key == key:
                 nodes[key], boxes[key, value.group] = value, {}
+            elif isinstance(value, TensorNode):
+                aliases[key] = value
             else:
                 _archive(record := io.BytesIO(), pickle.dumps(value, _PROTOCOL)).close()
                 yield NON_TENSOR_FILE, record.getvalue()
@@ -106,6 +109,8 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
                 position += record.tell()
         items = []
         for chunk in part.chunks:
+            if not any(chunk.offsets):
+                records[chunk.key, chunk.group] = data_file(part.rank, chunk.file), chunk.record
             held, offsets = boxes.get((chunk.key, chunk.group)), _size(chunk.offsets)
             if held is not None and offsets not in held:
                 held[offsets] = _box(chunk.offsets, chunk.sizes)
@@ -113,15 +118,29 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
                     _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
                 )
         yield METADATA, b"".join(items)
+    for key, alias in aliases.items():
+        origin = (0,) * len(alias.shape)
+        nodes[key], boxes[key, alias.group] = alias, {_size(origin): _box(origin, tuple(alias.shape))}
+        yield METADATA, _storage_item(key, _size(origin), *records[alias.key, alias.group])
     yield METADATA, pickle.DICT + _emit("state_dict_metadata") + pickle.MARK
+    non_tensor = _object("metadata", "BytesStorageMetadata", {})
     for key in paths:
-        if node := nodes.get(key):
-            described = _tensor_metadata(node, [*boxes[key, node.group].values()])
-        else:
-            described = _object("metadata", "BytesStorageMetadata", {})
+        node = nodes.get(key)
+        described = _tensor_metadata(node, [*boxes[key, node.group].values()]) if node else non_tensor
         yield METADATA, _emit(key) + described.code
     rest = _items({"planner_data": paths, "storage_meta": None, "version": "1.0.0"})
     yield METADATA, pickle.DICT + rest + pickle.DICT + pickle.BUILD + pickle.STOP
+
+
+def _entries(part: Part) -> Iterator[tuple[str, KeyPath, Any]]:
+    """Yield DCP's key, the path and the value of each leaf. Of a tensor's entries, the first has its key."""
+    seen: set[str] = set()
+    for path, value in leaves(skeleton(part)):
+        if isinstance(value, TensorNode) and value.key not in seen:
+            seen.add(value.key)
+            yield value.key, path, value
+        else:
+            yield _joined(path), path, value
 
 
 def _joined(path: KeyPath) -> str:

@@ -310,9 +310,8 @@ class CheckpointDirectory:
                         location = dcp_files.write_tensor(file, chunk, scanned(chunk))
                         stored[source] = replace(chunk, **location._asdict())
                     at = stored[source]
-                    chunks.append(
-                        replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
-                    )
+                    moved = replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
+                    chunks.append(replace(moved, is_on_every_node=False))
         index = replace(part, chunks=tuple(chunks), non_finite=tuple(sorted(non_finite)))
         if len(content := summaries.encode_index(index)) > INDEX_BYTES_MAX:
             raise CheckpointError(

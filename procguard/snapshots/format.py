@@ -70,6 +70,13 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
     """True if the chunk belongs to a parameter that needs no gradient. Its data may change nevertheless."""
     file: int = 0
     """In a checkpoint, the number of the rank's data file that contains the chunk. Always 0 in format 1."""
+    is_on_every_node: bool = False
+    """True in a snapshot if the job has several nodes and each has this chunk, so that mirrors omit it."""
+
+    @property
+    def identity(self) -> object:
+        """Equal for the copies of one chunk that different ranks hold."""
+        return self.key, self.group, self.dtype, self.offsets, self.sizes
 
 
 class Part(Struct, frozen=True):
@@ -94,6 +101,11 @@ class Part(Struct, frozen=True):
     """In a checkpoint, the keys of the model's chunks that hold NaN or an infinity."""
     sources: tuple[int, ...] = ()
     """The other ranks that write replicated chunks which this rank needs. Readers try their parts first."""
+    unverified: tuple[int, str] | None = None
+    """Set if tensors were stored as replicated without a comparison at this step.
+
+    The lowest rank that shares them, and a digest of this rank's own values.
+    """
 
 
 class TensorNode(NamedTuple):

@@ -40,7 +40,7 @@ class Vote(NamedTuple):
     is_discarded: bool = False
     """The step did not commit on this rank, so the other fields are meaningless."""
     needs_mirror: bool = False
-    """Some node has no copy of this rank's parameters or optimizer state."""
+    """This rank has state that other nodes lack, if only its RNG state."""
     skip_mirror: bool = False
     is_mirroring: bool = False
     mirror_failed: bool = False

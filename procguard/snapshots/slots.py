@@ -51,9 +51,14 @@ class Index(msgspec.Struct, frozen=True):
     keep: int
     """The number of checkpoints to keep on disk."""
     original_chunks: tuple[Chunk, ...] = ()
-    """In a mirror that omits spare chunks, all chunks of the slot that it was copied from."""
+    """In a mirror that omits replicated chunks, all chunks of the slot that it was copied from."""
     needs_every_rank: bool = False
     """Whether no rank may resume with another rank's RNG state, buffers and data position."""
+
+    @property
+    def original_part(self) -> Part:
+        """The part as its own rank holds it. That differs from ``part`` only in a mirror."""
+        return replace(self.part, chunks=self.original_chunks or self.part.chunks)
 
 
 class Slot:
@@ -174,6 +179,28 @@ class Snapshot(NamedTuple):
                 on_progress=on_progress,
             )
             for each in self.by_rank.values()
+        ]
+        return any(done)
+
+    def write_mirror(
+        self, mirror: Snapshot, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Like ``write``, but for another node's parts. This node has the chunks that ``mirror`` omits."""
+        copies = {
+            chunk.identity: (held, chunk)
+            for held in (*self.by_rank.values(), *mirror.by_rank.values())
+            for chunk in held.metadata.part.chunks
+        }
+
+        def read(chunk: Chunk) -> Iterator[bytes]:
+            if chunk.identity not in copies:
+                raise CheckpointError(f"neither the mirror nor this node has {chunk.key!r}")
+            held, copy = copies[chunk.identity]
+            return _read_with_progress(held, on_progress, copy)
+
+        done = [
+            directory.write(each.metadata.original_part, read, each.metadata.keep, on_progress=on_progress)
+            for each in mirror.by_rank.values()
         ]
         return any(done)
 

@@ -54,6 +54,7 @@ def summary_in(tail: bytes) -> PartSummary | None:
 def summarize(part: Part, crc32: int) -> PartSummary:
     entries = [value for _, value in leaves(skeleton(part))]
     nodes = [each for each in entries if isinstance(each, TensorNode)]
+    own = {each.key: each for each in nodes if each.group == part.rank}  # several entries can share a tensor
     stored = sum(_weight(each.key, each.group, each.offsets, each.sizes) for each in part.chunks)
     return PartSummary(
         crc32,
@@ -61,7 +62,7 @@ def summarize(part: Part, crc32: int) -> PartSummary:
         tensors=len(nodes),
         values=len(entries) - len(nodes),
         has_non_finite=bool(part.non_finite),
-        balance=(stored - sum(_whole_weight(each) for each in nodes if each.group == part.rank)) % _PRIME,
+        balance=(stored - sum(map(_whole_weight, own.values()))) % _PRIME,
         foreign=sum(_whole_weight(each) for each in nodes if each.group != part.rank) % _PRIME,
     )
 

@@ -14,12 +14,14 @@ from pathlib import Path
 import torch
 import torch._dynamo
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader, IterableDataset
 
-from procguard.adapters.torch import ProcessGroupGloo, prepare
+from procguard.adapters.torch import Checkpointer, ProcessGroupGloo, prepare
 from procguard.adapters.torch.gradients import ddp
+from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable
@@ -178,6 +180,28 @@ def with_checkpoints(mode, steps, dies_at=None, pinning_fails=False):
     result = {"weights": weights(model), "first": first}
     manager.shutdown()
     return result
+
+
+def swapped_weights():
+    """Add 1 to each weight per step, and swap other values in between. Return each checkpoint's values."""
+    model = torch.nn.Linear(WIDTH, 1024, bias=False).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    model.weight.data.zero_()
+    with Checkpointer("checkpoints", model, optimizer, checkpoint_every=1, keep_checkpoints=99) as saver:
+        for step in range(1, 13):
+            model.weight.grad = torch.full_like(model.weight, -1)
+            optimizer.step()
+            saver.end_step()
+            model.weight.data.fill_(-1)
+            torch.cuda.synchronize()
+            time.sleep(0.1)
+            model.weight.data.fill_(step)
+    directory, values = CheckpointDirectory(Path("checkpoints")), {}
+    for step in directory.steps():
+        saved = {"model": {"weight": torch.empty(1024, WIDTH)}}
+        dcp.load(saved, checkpoint_id=directory.dir_of(step), no_dist=True)
+        values[step] = saved["model"]["weight"].unique().tolist()
+    return values
 
 
 def slow_peer(fault):

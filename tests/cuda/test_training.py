@@ -89,6 +89,11 @@ def test_a_stream_adds_four_host_syncs_for_its_position_and_four_for_its_state(j
         assert all(each in expected for each in result["steps"][-3:]), result
 
 
+def test_no_checkpoint_holds_weights_that_were_swapped_in_during_a_background_copy(job):
+    (values,) = job.run("swapped_weights", 1, 1)
+    assert len(values) > 1 and values == {step: [float(step)] for step in values}
+
+
 def test_snapshots_use_pageable_memory_if_cuda_cannot_pin_it(job):
     job.run("with_checkpoints", mode="plain", steps=2, pinning_fails=True)
     results = job.run("with_checkpoints", mode="plain", steps=3)

@@ -188,6 +188,10 @@ def keep_worker_queues_open(iterator: Any) -> None:
     weakref.finalize(iterator, id, getattr(iterator, "_index_queues", None)).atexit = False
 
 
+def default_store() -> dist.Store:
+    return dist.distributed_c10d._get_default_store()
+
+
 def gloo_options(timeout: timedelta, devices: list[Any]) -> Any:
     options = dist.ProcessGroupGloo._Options()
     options._timeout, options._devices = timeout, devices

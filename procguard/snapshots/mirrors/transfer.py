@@ -179,8 +179,11 @@ def _round_trip_s(connection: socket.socket) -> float:
 
 
 def _compact(index: Index) -> tuple[Index, list[Chunk]]:
-    """Return a mirror's index, and the spans to copy. Chunks that another node would write are omitted."""
-    needed = [each for each in index.part.chunks if not each.is_spare]
+    """Return a mirror's index, and the spans to copy.
+
+    The mirror omits the chunks that another node would write, and those that its holder has anyway.
+    """
+    needed = [each for each in index.part.chunks if not (each.is_spare or each.is_on_every_node)]
     spans: list[list[int]] = []
     moved, shift = {}, 0
     for start, length in sorted({(each.start, each.length) for each in needed}):

@@ -224,23 +224,39 @@ class SnapshotWriter:
     def _write_snapshots(
         self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
     ) -> None:
+        """Write ``snapshots``, and prefer a checkpoint with every rank's part to a newer one without."""
         held = self._store.mirrors(directory.path)
-        mirrors = [held[each.name] for each in snapshots if each.name in held]
-        of_lost_nodes = [each for each in mirrors if self._lost_ranks.issuperset(each.by_rank)]
         oldest_step = min(each.step for each in snapshots)
-        is_saved = partial(directory.has_step_or_later, oldest_step)
+
+        def write_mirror(own: Snapshot) -> bool:
+            return own.name in held and own.write_mirror(held[own.name], directory, on_progress)
+
+        def write_with_lost_node(own: Snapshot) -> bool:
+            is_lost = own.name in held and self._lost_ranks.issuperset(held[own.name].by_rank)
+            return own.write(directory, on_progress) or (is_lost and write_mirror(own))
+
+        def is_completed_by_others() -> bool:
+            is_saved = partial(directory.has_step_or_later, oldest_step)
+            _await_writers(directory, GRACE_S, on_progress, is_saved)
+            return is_saved()
+
+        def write_alone() -> bool:
+            newest = self._store.snapshots(directory.path)[:1]
+            if not (newest and newest[0].is_whole):
+                return False
+            # With mirrors, another node may only now be writing the missing part.
+            return (bool(held) and is_completed_by_others()) or newest[0].write_alone(directory, on_progress)
+
         # A checkpoint needs every node's part of the same step, but another node may not have reached the
         # newest step. Write the snapshots from newest to oldest, until one of them completes a checkpoint.
-        parts = [part for own in snapshots for part in (own, *of_lost_nodes) if part.name == own.name]
-        if not any(each.write(directory, on_progress) for each in parts):
-            _await_writers(directory, GRACE_S, on_progress, is_saved)
-            if not (
-                is_saved()
-                or snapshots[0].write_alone(directory, on_progress)
-                or any(each.write(directory, on_progress) for each in mirrors)
-            ):
-                _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
-                return
+        if not (
+            any(map(write_with_lost_node, snapshots))
+            or is_completed_by_others()
+            or any(map(write_mirror, snapshots))
+            or write_alone()
+        ):
+            _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
+            return
         if (step := directory.saved_step(oldest_step)) is not None:
             _log.warning("Saved the newest snapshot as %s", directory.dir_of(step))
 

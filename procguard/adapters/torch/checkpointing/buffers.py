@@ -92,10 +92,6 @@ class Copy:
         devices = {source.device for source in sources if source.is_cuda}
         self._events = {device: torch.cuda.current_stream(device).record_event() for device in devices}
 
-    @property
-    def uses_cpu(self) -> bool:
-        return not self._events
-
     def run(self) -> None:
         """Perform the copies, and block until they are complete."""
         if self._sources and not self._events:
@@ -126,13 +122,8 @@ class Versions:
         self._tensors = {key: tensors[key] for key in keys}
         self._seen = {key: internals.version_of(each) for key, each in self._tensors.items()}
 
-    def has_changed(self, key: str) -> bool:
-        return key in self._seen and internals.version_of(self._tensors[key]) != self._seen[key]
-
     def changed(self) -> list[str]:
-        if list(map(internals.version_of, self._tensors.values())) == list(self._seen.values()):
-            return []
-        return list(filter(self.has_changed, self._seen))
+        return [key for key, each in self._tensors.items() if internals.version_of(each) != self._seen[key]]
 
 
 @cache

@@ -5,12 +5,13 @@ from __future__ import annotations
 import base64
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.model_state import ModelState
@@ -72,6 +73,8 @@ class _Description(NamedTuple):
     keys: list[str]
     trained: frozenset[str]
     shards: list[ShardSpec]
+    paths: dict[str, KeyPath]
+    aliases: dict[str, str]
 
 
 class Capture(NamedTuple):
@@ -84,19 +87,29 @@ class Capture(NamedTuple):
     """The local shard of each DTensor, or else the tensor itself."""
     trained: frozenset[str]
     """The keys of parameters and optimizer state, which normally change only in ``optimizer.step()``."""
+    paths: dict[str, KeyPath]
+    """Each tensor's place in the state, by key. It is the same object until the state changes its form."""
+    aliases: dict[str, str]
+    """Maps the key of each tensor that is the same memory as an earlier one to the key of that one."""
 
 
 class Capturer:
     """Captures the state dict of one rank. Tensor metadata is cached, because capturing blocks training.
 
     A result holds no new container per tensor. Thousands of them would cause full garbage collections.
+
+    Args:
+        holders_of: returns the ranks that have the same plain tensor at a path, or None if it is this rank's
+            own. The answers are cached, so other answers need a new ``Capturer``.
     """
 
-    def __init__(self, model: ModelState, rank: int) -> None:
-        self._model, self._only_this_rank = model, (rank,)
+    def __init__(
+        self, model: ModelState, rank: int, holders_of: Callable[[KeyPath], tuple[int, ...] | None]
+    ) -> None:
+        self._model, self._only_this_rank, self._holders_of = model, (rank,), holders_of
         self._shardings: dict[Any, _Sharding] = {}
         self._cache: dict[KeyPath, _CacheEntry] = {}
-        self._last = _Description(None, [], [], frozenset(), [])
+        self._last = _Description(None, [], [], frozenset(), [], {}, {})
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
@@ -118,7 +131,9 @@ class Capturer:
             structure, _, _ = self._traverse(state)
         last = self._last
         tensors_by_key, data_by_key = (dict(zip(last.keys, each, strict=True)) for each in (tensors, data))
-        return Capture(structure, last.shards, tensors_by_key, data_by_key, last.trained)
+        return Capture(
+            structure, last.shards, tensors_by_key, data_by_key, last.trained, last.paths, last.aliases
+        )
 
     def _traverse(self, state: dict[str, Any]) -> tuple[Any, list[KeyPath], list[torch.Tensor]]:
         """Return the structure and the tensors. The structure is right if the last description still is."""
@@ -197,17 +212,26 @@ class Capturer:
             cache[path] = entry
             taken.add(entry.shard.key)
         self._cache, entries = cache, list(cache.values())
-        shards = [each.shard for each in entries]
+        shards, nodes = [each.shard for each in entries], [each.node for each in entries]
+        keys, references = [each.key for each in shards], set()
         for index, first in aliases.items():
             tied, original = entries[index], entries[first]
-            if (tied.spec, tied.shard.holders) == (original.spec, original.shard.holders):
+            if tied.spec != original.spec:
+                continue
+            if tied.shard.holders == original.shard.holders:
                 shards[index] = tied.shard._replace(same_as=original.shard.key)
+            elif tied.shard.holders == self._only_this_rank:
+                # The rank that stores the original may lack this entry, so it cannot add a chunk for it.
+                nodes[index] = original.node
+                references.add(tied.shard.key)
         return _Description(
             signature,
-            [each.node for each in entries],
-            [each.key for each in shards],
+            nodes,
+            keys,
             frozenset(each.shard.key for each in entries if each.is_trained),
-            [each for each in shards if 0 not in each.sizes],
+            [each for each in shards if 0 not in each.sizes and each.key not in references],
+            dict(zip(keys, cache, strict=True)),
+            {keys[index]: keys[first] for index, first in aliases.items()},
         )
 
     def _describe(
@@ -217,7 +241,7 @@ class Capturer:
         if is_dtensor(tensor):
             lowest_rank, offsets, holders, dimensions = self._sharding(tensor, path)
         else:
-            holders = self._model.holders_of(path) or self._only_this_rank
+            holders = self._holders_of(path) or self._only_this_rank
             lowest_rank, offsets = holders[0], (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
         return node, ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None)
@@ -273,14 +297,11 @@ def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> Lay
     """
     chunks: dict[str, Chunk] = {}
     loads: dict[tuple[int, ...], tuple[Counter[int], Counter[str]]] = {}
-    end, sources = DATA_START, set()
+    end, sources, num_nodes = DATA_START, set(), len(set(nodes))
     for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
-        box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
         if shard.same_as is not None:
             if first := chunks.get(shard.same_as):
-                chunks[shard.key] = Chunk(
-                    *box, first.start, first.length, first.is_spare, is_frozen=first.is_frozen
-                )
+                chunks[shard.key] = replace(first, key=shard.key)
             continue
         length, holders = math.prod(shard.sizes) * shard.dtype.itemsize, shard.holders
         held, written = loads.setdefault(holders, (Counter(), Counter()))
@@ -292,7 +313,15 @@ def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> Lay
         written[writer] += length
         sources.add(owners[writer])
         if owners[nodes[rank]] == rank:
-            chunks[shard.key] = Chunk(*box, end, length, writer != nodes[rank], is_frozen=shard.is_frozen)
+            box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
+            chunks[shard.key] = Chunk(
+                *box,
+                end,
+                length,
+                is_spare=writer != nodes[rank],
+                is_frozen=shard.is_frozen,
+                is_on_every_node=len(owners) == num_nodes > 1,
+            )
             end += -(-length // ALIGNMENT) * ALIGNMENT
     return Layout(tuple(chunks.values()), end, tuple(sorted(sources - {rank})))
 

@@ -32,10 +32,9 @@ class DiskWrites:
         self.status = DiskStatus(directory, STALL_S)
         self._write: Write | None = None
         self._last_step: int | None = None
-        self._reads_live_tensors = False
 
     def begin(self, step: int, content: Content, *, is_live: bool) -> None:
-        """Start a periodic checkpoint. ``is_live`` means that it reads the tensors that are being trained."""
+        """Start a periodic checkpoint. If it reads the live tensors (``is_live``), also wait for it."""
 
         def work(write: Write, part: Part, read: ReadChunk) -> None:
             free_space(self._directory, part, is_only_write=True)
@@ -43,17 +42,13 @@ class DiskWrites:
             if not write.is_published:  # another rank may complete the checkpoint later
                 self.status.watch_for_publication(part.step)
 
-        self._start(step, content, work, is_live=is_live)
+        write = self._start(step, content, work)
+        if is_live:
+            write.wait(STALL_S)
 
     def begin_extra(self, part: Part, read: ReadChunk) -> None:
         """Start a write that nothing waits for. Thread-safe."""
         Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))
-
-    def release_live_tensors(self) -> None:
-        """Block until no write reads the tensors that are being trained."""
-        if self._write is not None and self._reads_live_tensors:
-            self._write.wait(STALL_S)
-            self._reads_live_tensors = False
 
     def is_writing(self, on_failure: Callable[[], None]) -> bool:
         """Calls ``on_failure`` once if the last write has failed."""
@@ -73,7 +68,6 @@ class DiskWrites:
         content: Content,
         ranks: RankGroup,
         *,
-        is_live: bool,
         waits_for_ranks: bool,
         is_writer: bool,
         is_complete: bool,
@@ -96,7 +90,7 @@ class DiskWrites:
 
         if (earlier := self._write) is not None and earlier.step != step:
             earlier.cancel("the final checkpoint replaces it")
-        write = self._start(step, content, work, is_live=is_live)
+        write = self._start(step, content, work)
         write.wait(FINAL_STALL_S)
         if write.is_published:
             self.status.record_checkpoint(step)
@@ -137,10 +131,8 @@ class DiskWrites:
             self._write.cancel("training has ended")
             self._write.wait(OTHER_WRITER_TIMEOUT_S)
 
-    def _start(
-        self, step: int, content: Content, work: Callable[[Write, Part, ReadChunk], None], *, is_live: bool
-    ) -> Write:
+    def _start(self, step: int, content: Content, work: Callable[[Write, Part, ReadChunk], None]) -> Write:
         write = self._write = Write(self._directory, step, self._keep)
-        self._reads_live_tensors, self._last_step = is_live, step
+        self._last_step = step
         write.start(lambda write: work(write, *content()))
         return write

@@ -56,7 +56,6 @@ class FrozenParameters:
         self._watches: dict[str, _Watch] = {}
         self._pauses: dict[str, tuple[int, int]] = {}
         """By key, the number of the snapshot that watches it again, and the length of the next pause."""
-        self._changing: set[str] = set()
         self._snapshots = 0
 
     @cached_property
@@ -88,8 +87,7 @@ class FrozenParameters:
                 start = buffer.frozen[key].start
                 for first, end, content in watch.edges:
                     memory[start + first : start + end] = content
-            elif watch is not None or key in self._changing:
-                # Not in the background, where another write through ``.data`` could go unnoticed.
+            elif watch is not None:
                 buffer.views[key].copy_(data.detach())
                 buffer.holds[key] = watch
             else:
@@ -111,7 +109,6 @@ class FrozenParameters:
             if is_unwritten and data.data_ptr() == watch.address and data.nbytes == watch.length:
                 self._watches[key] = watch
                 continue
-            self._changing.add(key)
             if self._snapshots - watch.began > PAUSE_MAX:
                 self._pauses.pop(key, None)
             self._pause(key)

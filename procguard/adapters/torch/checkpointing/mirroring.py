@@ -28,7 +28,12 @@ from procguard.snapshots.slots import Slot, Snapshot
 from procguard.system.decoding import resolved
 from procguard.system.network.addresses import reachable_address
 
-CONSEQUENCE = "so a lost node takes the job back to its last checkpoint"
+CONSEQUENCE = (
+    "so a lost node takes the job back to its last checkpoint, or its ranks are reseeded if the job can "
+    "resume from another node's snapshot"
+)
+FAILURES_MAX = 2
+"""A single failed copy may be the first sign of a lost node, whose mirror is about to be needed."""
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +68,12 @@ class Mirroring:
         self._outcome: CopyOutcome | None = None
         self._pace = Pace()
         self._voted_at = 0.0
+        self._failures = 0
         self._target = self._problem = ""
+
+    @property
+    def keeps_failing(self) -> bool:
+        return self._failures >= FAILURES_MAX
 
     def find_mirrored(self, own: list[Snapshot], mirrors: list[Snapshot] | None) -> Snapshot | None:
         """Return the snapshot that all nodes have and that most of them hold a mirror of, if any. Collective.
@@ -150,8 +160,9 @@ class Mirroring:
             return
         if agreed.abandons_mirror or self._outcome is None:
             self._pace.copy_failed(self._voted_at if agreed.mirror_failed else -inf)
+            self._failures += agreed.mirror_failed
         else:
-            self.newest = self._sending
+            self.newest, self._failures = self._sending, 0
             self._pace.copy_ended(self._outcome.copy_s)
         self._sending = None
 

@@ -58,7 +58,6 @@ class ModelState:
         wrapped = {id(each) for each in ddp_modules(model)}
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
-        self._shares_weights = True
         self._names: dict[str, str] = {}
         self._initial_groups = self._group_counts()
         self.parameters: dict[str, torch.Tensor] = {}
@@ -107,28 +106,12 @@ class ModelState:
         return None
 
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
-        """Return the ranks that have the same plain tensor at ``path``, or None if it is this rank's own."""
+        """Return the ranks that by design have the same plain tensor at ``path``, or None."""
         parameter = self.parameter_at(path)
         if parameter is None or is_dtensor(parameter):
             return None
-        is_shared = self._shares_weights if path[0] == "model" else self.shares_optimizer_state
+        is_shared = path[0] == "model" or self.shares_optimizer_state
         return self.replicated_ranks if is_shared else None
-
-    def compare_values(self, ranks: RankGroup) -> bool:
-        """Stop sharing what differs between the ranks, as with local SGD. Return whether that is new.
-
-        This is a collective. It compares a few elements of each tensor.
-        """
-        weights = [each for each in self.model.parameters() if not (is_lazy(each) or is_dtensor(each))]
-        optimizers = optimizers_in(self.optimizer) if self.shares_optimizer_state else []
-        known = {key: each for one in optimizers for key, each in one.state.items()}
-        states = [known.get(each, {}) for each in weights]
-        tensors = [value for each in states for value in each.values() if isinstance(value, torch.Tensor)]
-        own = [fingerprint(weights), [fingerprint(tensors), zlib.crc32(bytes(map(bool, states)))]]
-        found, before = ranks.gather(own), (self._shares_weights, self.shares_optimizer_state)
-        self._shares_weights &= all(found[rank][0] == own[0] for rank in self.replicated_ranks)
-        self.shares_optimizer_state &= all(found[rank] == own for rank in self.replicated_ranks)
-        return before != (self._shares_weights, self.shares_optimizer_state)
 
     def compare_optimizers(self, ranks: RankGroup) -> None:
         """Stop sharing optimizer state if the ranks optimize different parameters. Collective."""

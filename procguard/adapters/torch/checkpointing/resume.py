@@ -227,12 +227,10 @@ def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared:
     (holders, part_of), saved_ranks = reader.parts, reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
         return
-    nodes = (
-        node
-        for _, node in leaves(skeleton(part_of(holders[-1]))["optimizer"])
-        if isinstance(node, TensorNode)
-    )
+    nodes = _optimizer_tensors(part_of(holders[-1]))
     if is_shared and not any(node.group and node.shape for node in nodes):  # the ranks had not diverged
+        return
+    if holders[-1] and nodes and not any(node.group for node in nodes):  # a comparison had found it equal
         return
     if len(holders) < saved_ranks or len({_own_optimizer_state(part_of(each)) for each in holders}) > 1:
         _log.warning(
@@ -244,7 +242,10 @@ def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared:
         )
 
 
+def _optimizer_tensors(part: Part) -> list[TensorNode]:
+    return [node for _, node in leaves(skeleton(part)["optimizer"]) if isinstance(node, TensorNode)]
+
+
 def _own_optimizer_state(part: Part) -> frozenset[tuple[str, int]]:
-    nodes = [node for _, node in leaves(skeleton(part)["optimizer"]) if isinstance(node, TensorNode)]
-    unsharded = {node.key for node in nodes if node.sharding is None}
+    unsharded = {node.key for node in _optimizer_tensors(part) if node.sharding is None}
     return frozenset((chunk.key, chunk.crc32) for chunk in part.chunks if chunk.key in unsharded)

@@ -5,7 +5,7 @@ launched by ``procguard-run`` (the torchrun replacement). A *checkpoint* is a co
 
 All ranks of a replica make the same calls. A typical step is::
 
-    forward, backward     # overlaps with copying the previous step's snapshot
+    forward, backward     # on a GPU, overlaps with copying the previous step's snapshot
     wait()                # waits for that copy
     vote()                # starts an async all-reduce of a few flags
     optimizer.step()
@@ -31,9 +31,13 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.resuming.claim import DirectoryClaim
-from procguard.adapters.torch.checkpointing.resuming.loading import StateLoader
+from procguard.adapters.torch.checkpointing.resuming.loading import StateLoader, report_diverged_ranks
 from procguard.adapters.torch.checkpointing.saving import copying, voting
-from procguard.adapters.torch.checkpointing.saving.live_state import LiveState, SnapshotLabels
+from procguard.adapters.torch.checkpointing.saving.live_state import (
+    LiveState,
+    SnapshotLabels,
+    read_without_snapshot,
+)
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
 from procguard.adapters.torch.checkpointing.saving.shutdown import FinalCheckpoint
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
@@ -104,7 +108,7 @@ class Snapshotter:
         self._state = LiveState(model, read, settings, ranks, memory, labels, may_diverge=may_diverge)
         self._pool = BufferPool(memory, ranks, options, overhead)
         self._voter = voting.Voter(ranks, self._pool, writes, options.keep_every)
-        self._copier = copying.Copier(self._state, self._pool, writes, self._voter.record_failed_copy)
+        self._copier = copying.Copier(self._pool, self._voter.record_failed_copy)
         self._resources.callback(self._copier.close)
 
     def _on_restart(self) -> None:
@@ -144,6 +148,7 @@ class Snapshotter:
         if resumed is not None:
             if resumed.slot is not None:
                 pool.record_resume(resumed.slot)
+            report_diverged_ranks(resumed.reader, ranks)
             ranks.run_on_all_ranks(partial(loader.load, load, resumed))
         self._claim.acquire(memory.session, resumed.damaged if resumed else (), self._resources)
         mirrored = pool.start_mirroring(resumed, mirrors, is_only_replica=loader.is_only_replica)
@@ -185,9 +190,7 @@ class Snapshotter:
             return
         self.wait()
         self._pool.record_step()
-        self._voter.vote_committed(
-            step, is_writer=is_writer, wants_stop=wants_stop, needs_mirror=self._state.needs_mirror
-        )
+        self._voter.vote_committed(step, is_writer=is_writer, wants_stop=wants_stop)
 
     def withhold(self, *, wants_stop: bool) -> None:
         """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
@@ -206,17 +209,20 @@ class Snapshotter:
         if agreed.is_withheld:
             return agreed.wants_stop
         decision, serial = self._voter.decide(agreed), self._voter.serial
-        if self._voter.is_comparison_due or decision.write_checkpoint or agreed.wants_stop:
-            self._state.compare_replicated_tensors()
         buffer = self._pool.apply(agreed, decision)
-        snapshot = (
-            None if buffer is None else self._copier.begin(step, serial, buffer, mirror=decision.mirror)
-        )
-        if buffer is not None and snapshot is None:
-            self._voter.record_lack_of_memory()
+        if self._state.is_on_every_node and not agreed.is_writing:
+            self._pool.abandon_stale_mirror()
+        if buffer is not None:
+            snapshot = self._copier.begin(self._state.capture(step, serial), buffer, mirror=decision.mirror)
+            if snapshot is None:
+                self._voter.record_lack_of_memory()
+            elif decision.write_checkpoint:
+                self._writes.begin(step, snapshot.read, is_live=False)
         elif decision.write_checkpoint:
-            content = self._copier.checkpoint_content(step, serial, snapshot)
-            self._writes.begin(step, content, is_live=snapshot is None)
+            live = read_without_snapshot(self._state.capture(step, serial))
+            self._writes.begin(step, lambda: live, is_live=True)
+        elif self._voter.is_comparison_due:
+            self._state.compare_replicated_tensors(step, serial)
         return agreed.wants_stop
 
     # --- on request ---------------------------------------------------------------------------------
@@ -266,10 +272,11 @@ class Snapshotter:
             len(pool.schedule.buffers),
             disk.error,
         )
+        expects_mirror = pool.mirroring is not None and not pool.mirroring.keeps_failing
         if mirrored := pool.mirroring and pool.mirroring.newest:
             status.mirror_step, status.mirror_age_s = mirrored.step, _age_s(mirrored.at)
-        elif len(set(self._memory.nodes)) > 1 and not self._state.needs_mirror:
-            # Each node has the whole state, so the snapshot survives a lost node without a mirror.
+        elif len(set(self._memory.nodes)) > 1 and self._state.is_on_every_node and not expects_mirror:
+            # The job would resume from a surviving node's snapshot, and reseed the lost ranks.
             status.mirror_step, status.mirror_age_s = status.snapshot_step, status.snapshot_age_s
         return status
 
@@ -297,7 +304,8 @@ class Snapshotter:
             step: the step to save. If the live tensors may be inconsistent, pass None to save the newest
                 snapshot instead.
             has_failed: whether training is ending because of an exception, perhaps on this rank only.
-            wait_for_ranks: block until the other ranks have written their shards too.
+            wait_for_ranks: compare the replicated tensors with the other ranks if they arrive in time, and
+                block until they have written their shards too.
             is_writer: False if another replica is expected to write this checkpoint.
             is_complete: whether to record that the job has finished.
 
@@ -306,7 +314,7 @@ class Snapshotter:
         """
         self.wait()
         final = FinalCheckpoint(
-            self._ranks, self._memory, self._pool, self._voter, self._copier, self._writes
+            self._ranks, self._memory, self._pool, self._voter, self._state, self._copier, self._writes
         )
         final.write(
             step,

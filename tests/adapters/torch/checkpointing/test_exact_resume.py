@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import disk_writes
+from procguard.adapters.torch.checkpointing.saving import background
 from procguard.adapters.torch.checkpointing.saving.copying import Copier
 from procguard.adapters.torch.checkpointing.user_values import TYPE_KEY, from_plain, to_plain
 from procguard.client.healing.stream import encode
@@ -135,6 +136,7 @@ def test_a_fused_optimizer_that_the_checkpointer_does_not_know_waits_for_the_sna
 
     monkeypatch.setattr(Copier, "_seal", lambda *each: is_awaited.wait() and seal(*each))
     monkeypatch.setattr(Copier, "wait", release_and_wait)
+    monkeypatch.setattr(background, "is_worth_overlapping", lambda _: True)
     model = two_layers()
     fused, last = torch.optim.AdamW(model[0].parameters(), fused=True), torch.optim.SGD(model[1].parameters())
     with closing(keeper.SnapshotKeeper()) as holder:

@@ -173,7 +173,9 @@ def until_saved(runs):
 
 def test_a_replicated_model_is_not_mirrored(runs, make_keeper):
     keepers = [make_keeper(), make_keeper()]
-    assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) == 0
+    assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) > 0
+    (mirror, *_) = keepers[0]._store.mirrors(*keepers[0]._store.paths).values()
+    assert {chunk.key.partition(".")[0] for part in mirror.parts for chunk in part.chunks} == {"rng"}
 
 
 def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollback_after_a_loss(

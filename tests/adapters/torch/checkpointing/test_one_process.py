@@ -32,7 +32,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import disk_writes
-from procguard.adapters.torch.checkpointing.saving import copying
+from procguard.adapters.torch.checkpointing.saving import background, copying
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client import step as step_package
 from procguard.client.membership.lone_membership import LoneMembership
@@ -468,6 +468,7 @@ def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_
         model = nn.Sequential(nn.Embedding(4, 4, max_norm=0.5), nn.BatchNorm1d(4))
         return model, torch.optim.SGD(model.parameters(), 0.01)
 
+    monkeypatch.setattr(background, "is_worth_overlapping", lambda _: True)
     has_computed, seal = threading.Semaphore(0), copying.Copier._seal
     monkeypatch.setattr(copying.Copier, "_seal", lambda *each: has_computed.acquire() and seal(*each))
     model, optimizer = build()

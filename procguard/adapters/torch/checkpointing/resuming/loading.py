@@ -80,3 +80,20 @@ class StateLoader:
             f"checkpoint_dir {str(self.directory)!r} holds the checkpoints of a different model or "
             f"setup: {why}. Choose another directory, or restore the previous setup"
         )
+
+
+def report_diverged_ranks(reader: Reader, ranks: RankGroup) -> None:
+    """Warn if tensors that were stored once without a comparison had differed between ranks. Collective."""
+    recorded = [reader.part.unverified]
+    with suppress(Damaged, OSError):
+        if reader.part.unverified is not None:  # include the ranks that the job no longer has
+            removed = (each for each in reader.parts.ranks if each % ranks.size == ranks.rank != each)
+            recorded += [reader.parts.read(each).unverified for each in removed]
+    found = {tuple(each) for of_rank in ranks.gather(recorded) for each in of_rank if each}
+    if ranks.rank == 0 and len(found) > len({lowest_rank for lowest_rank, _ in found}):
+        _log.warning(
+            "The ranks' weights or other tensors differed at step %d, but were saved only once, so some "
+            "ranks continue with the values of others. To save each rank's own, call close() on all ranks at "
+            "the same time, or use the Checkpointer in a with statement",
+            reader.part.step,
+        )

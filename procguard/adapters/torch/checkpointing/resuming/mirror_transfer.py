@@ -1,7 +1,7 @@
 """Rebuilds a lost node's snapshot in the memory of its replacement, over the ranks' own connections.
 
-A mirror has only the chunks that the lost node would have written to disk. The node's other chunks were
-replicated, so they come from the parts of surviving ranks, which ``Part.sources`` lists.
+A mirror omits replicated chunks, so those come from the parts of other ranks. ``Part.sources`` lists the
+ranks that would have written them to disk. If the lost node would have, the mirror's holder has a copy.
 
 Each part is transferred in four messages:
 
@@ -56,8 +56,10 @@ def transfer_mirrors(
     for rank in sorted(absent):
         transfer(rank, rank)
     for rank, sources in enumerate(ranks.gather(receiver.sources)):
-        for source in sources:
-            transfer(rank, source)
+        if sources is not None:
+            near_mirror = [part for part in holders if holders[part] == holders[rank] and part not in absent]
+            for source in dict.fromkeys([*sources, *sorted(near_mirror)]):
+                transfer(rank, source)
     return all(ranks.gather(ranks.rank not in absent or receiver.seal()))
 
 
@@ -81,8 +83,9 @@ class _Receiver:
         self._end, self._problem = DATA_START, ""
 
     @property
-    def sources(self) -> tuple[int, ...]:
-        return self._index.part.sources if self._index and self._missing else ()
+    def sources(self) -> tuple[int, ...] | None:
+        """``Part.sources``, or None if no chunk is missing."""
+        return self._index.part.sources if self._index and self._missing else None
 
     def fetch(self, holder: int) -> None:
         """Receive the missing chunks of the part that ``holder`` sends. This rank's mirror must be first."""
@@ -90,10 +93,10 @@ class _Receiver:
         index = msgspec.json.decode(ranks.receive(holder), type=resolved(Index))
         if self._index is None:
             self._begin(index)
-        starts = {_identity(each): each.start for each in index.part.chunks}
-        wanted = [each for each in self._missing if _identity(each) in starts]
-        self._missing = [each for each in self._missing if _identity(each) not in starts]
-        ranks.send(holder, msgspec.json.encode([(starts[_identity(each)], each.length) for each in wanted]))
+        starts = {each.identity: each.start for each in index.part.chunks}
+        wanted = [each for each in self._missing if each.identity in starts]
+        self._missing = [each for each in self._missing if each.identity not in starts]
+        ranks.send(holder, msgspec.json.encode([(starts[each.identity], each.length) for each in wanted]))
         for chunk in wanted:
             for offset, count in _pieces(chunk.start, chunk.length):
                 if os.pwrite(self._slot.descriptor, ranks.receive(holder), offset) != count:
@@ -102,8 +105,8 @@ class _Receiver:
             self._problem = "the mirror changed while it was sent"
 
     def _begin(self, mirror: Index) -> None:
-        chunks, neighbors = mirror.original_chunks or mirror.part.chunks, self._memory.neighbors
-        self._index = replace(mirror, part=replace(mirror.part, chunks=chunks), original_chunks=())
+        self._index = replace(mirror, part=mirror.original_part, original_chunks=())
+        chunks, neighbors = self._index.part.chunks, self._memory.neighbors
         self._end = max((each.start + each.length for each in chunks), default=DATA_START)
         empty = [each.slot for each in self._memory.buffers if each.slot.read_sealed() is None]
         if mirror.neighbors != neighbors or not empty:
@@ -130,10 +133,6 @@ class _Receiver:
             "Rank %d cannot receive its mirror, so it resumes from disk: %s", self._ranks.rank, problem
         )
         return False
-
-
-def _identity(chunk: Chunk) -> object:
-    return chunk.key, chunk.group, chunk.dtype, chunk.offsets, chunk.sizes
 
 
 def _pieces(start: int, length: int) -> Iterator[tuple[int, int]]:

@@ -3,6 +3,7 @@
 This is needed when some rank does not find its snapshot on its own node, because nodes were lost or ranks
 were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
 If a new node has replaced each lost one, it receives the mirror. Otherwise, the nodes write a checkpoint.
+A node that has the whole model can also write one alone, but the other ranks' own state is then lost.
 """
 
 from __future__ import annotations
@@ -74,13 +75,13 @@ class SnapshotRecovery:
             by_name.setdefault(holding.name, []).append(holding)
         if not by_name and awaits_any_node:
             return self._on_rank_0(self._await_any_node)
-        for holdings in sorted(
-            by_name.values(), key=lambda each: (any(node.is_suspect for node in each), -each[0].step)
-        ):
+        ordered = sorted(by_name.values(), key=lambda each: (_is_suspect(each), -each[0].step))
+        for place, holdings in enumerate(ordered):
             if memory is not None and self._restore(holdings, memory):
                 self.restored = holdings[0].name
                 break
-            if self._publish(holdings):
+            can_be_exact = any(not (_missing(each) or _is_suspect(each)) for each in ordered[place + 1 :])
+            if self._publish(holdings, may_reseed=not can_be_exact):
                 break
         return 0
 
@@ -101,7 +102,7 @@ class SnapshotRecovery:
         (name, step, size), nodes = holdings[0][:3], memory.nodes
         survivors = {rank: each.writer for each in holdings for rank in each.own}
         holders = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
-        if not size == len(holders) == len(nodes) or any(each.is_suspect for each in holdings):
+        if not size == len(holders) == len(nodes) or _is_suspect(holdings):
             return False
         writer_on = {nodes[each.writer]: each.writer for each in holdings}
         has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
@@ -111,15 +112,15 @@ class SnapshotRecovery:
         held = {rank: slot for each in found for rank, slot in each.by_rank.items()}
         return transfer_mirrors(self._ranks, memory, holders.keys() - survivors.keys(), holders, held)
 
-    def _publish(self, holdings: list[_Holding]) -> bool:
+    def _publish(self, holdings: list[_Holding], *, may_reseed: bool) -> bool:
         directory, (name, step, size) = self._directory, holdings[0][:3]
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
         absent = set(range(size)).difference(*(each.own for each in holdings))
-        missing = absent.difference(*(each.mirrored for each in holdings))
+        missing = _missing(holdings)
         own, mirror = self._own.get(name), self._mirrors.get(name)
-        whole = next((each.writer for each in holdings if each.is_whole), None)
+        whole = next((each.writer for each in holdings if each.is_whole and may_reseed), None)
         if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
             if whole is None:
                 return False
@@ -128,7 +129,7 @@ class SnapshotRecovery:
         elif own is not None:
             self._attempt(partial(own.write, directory))
             if mirror is not None and absent.issuperset(mirror.by_rank):
-                self._attempt(partial(mirror.write, directory))
+                self._attempt(partial(own.write_mirror, mirror, directory))
         self._ranks.gather(None)
         if missing and whole is None:
             self._on_rank_0(partial(self._await_ranks, name, step, missing))
@@ -181,3 +182,12 @@ class SnapshotRecovery:
         except OSError as error:
             _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
             return 0
+
+
+def _is_suspect(holdings: list[_Holding]) -> bool:
+    return any(each.is_suspect for each in holdings)
+
+
+def _missing(holdings: list[_Holding]) -> set[int]:
+    """Return the ranks whose parts no node has, not even in a mirror."""
+    return set(range(holdings[0].size)).difference(*([*each.own, *each.mirrored] for each in holdings))

@@ -1,4 +1,4 @@
-"""Copies the live state into a snapshot buffer, mostly while the next step is running."""
+"""Copies the live state into a snapshot buffer. From a GPU, the copy overlaps with the next step."""
 
 from __future__ import annotations
 
@@ -9,21 +9,17 @@ from contextlib import nullcontext
 from functools import partial
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy, Versions
-from procguard.adapters.torch.checkpointing.disk_writes import STALL_S, Content, DiskWrites
+from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
+from procguard.adapters.torch.checkpointing.disk_writes import STALL_S
 from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.mirroring import Mirroring
-from procguard.adapters.torch.checkpointing.saving.live_state import (
-    CapturedState,
-    LiveState,
-    StableTensors,
-    read_without_snapshot,
-)
+from procguard.adapters.torch.checkpointing.saving.background import StableTensors
+from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool, SnapshotHandle
 from procguard.client.progress import pause_progress
 from procguard.errors import CheckpointError
 from procguard.snapshots.memory import spare_bytes
-from procguard.snapshots.slots import Index, Slot
+from procguard.snapshots.slots import Index
 from procguard.system.threads import JobThread
 
 SLOW_BUFFER_BYTES = 256 << 20
@@ -39,10 +35,8 @@ class Copier:
         on_failure: called by ``wait`` if the snapshot could not be completed.
     """
 
-    def __init__(
-        self, state: LiveState, pool: BufferPool, writes: DiskWrites, on_failure: Callable[[], None]
-    ) -> None:
-        self._state, self._pool, self._writes, self._on_failure = state, pool, writes, on_failure
+    def __init__(self, pool: BufferPool, on_failure: Callable[[], None]) -> None:
+        self._pool, self._on_failure = pool, on_failure
         self._thread = JobThread("procguard-snapshot")
         self._frozen = FrozenParameters()
         self._stable = StableTensors()
@@ -54,50 +48,38 @@ class Copier:
 
     @internals.without_garbage_collection()
     def begin(
-        self, step: int, serial: int, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
+        self, state: CapturedState, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
     ) -> SnapshotHandle | None:
         """Begin a snapshot. Returns None if the buffer does not fit in memory.
 
         Args:
-            serial: see ``LiveState.capture``.
             blocking: copy all tensors before returning.
             mirror: send the completed snapshot to another node.
         """
         began = time.perf_counter()
-        state = self._state.capture(step, serial)
         capture, part = state.capture, state.index.part
         self._pool.clear(buffer)
         is_new = not buffer.views
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
             return None
         up_to_date = self._frozen.copy(buffer, capture.data)
-        stable = self._stable.keys(capture)
-        now = [key for key in buffer.views if key not in stable and key not in up_to_date]
-        later = [key for key in buffer.views if key in stable and key not in up_to_date]
-        versions = self._stable.watch(later, capture)
-        # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
-        # forward pass modifies. When a buffer is first used, those may not be known yet.
-        if blocking or is_new:
-            now, later, versions = now + later, [], Versions((), {})
-        buffer.copy_of(now, capture.data).run()
-        copy = buffer.copy_of(later, capture.data)
-        self._cost_s = None if is_new else time.perf_counter() - began
+        pending = [key for key in buffer.views if key not in up_to_date]
+        later = self._stable.select(pending, capture)
+        # The background copy overlaps with the next forward pass, so it fails for tensors that the forward
+        # pass modifies. When a buffer is first used, those may not be known yet.
+        expected = {} if blocking or is_new else state.digests.of(later)
+        buffer.copy_of([key for key in pending if key not in expected], capture.data).run()
+        copy = buffer.copy_of(list(expected), capture.data)
+        self._cost_s = None if is_new else state.cost_s + time.perf_counter() - began
         mirroring = self._pool.mirroring if mirror else None
         if mirroring is not None:
-            mirroring.begin(part.snapshot, step)
-        seal = partial(self._seal, copy, versions, buffer.slot, state.index, state.end, mirroring)
-        self._in_flight = SnapshotHandle(step, buffer, self._thread.submit(seal), time.time())
+            mirroring.begin(part.snapshot, part.step)
+        seal = partial(self._seal, copy, expected, buffer, state.index, state.end, mirroring)
+        self._in_flight = SnapshotHandle(part.step, buffer, self._thread.submit(seal), time.time())
         return self._in_flight
 
-    def checkpoint_content(self, step: int, serial: int, snapshot: SnapshotHandle | None) -> Content:
-        """Return what a checkpoint should contain: ``snapshot``, or the live tensors if it is None."""
-        if snapshot is not None:
-            return snapshot.read
-        live = read_without_snapshot(self._state.capture(step, serial), self._stable)
-        return lambda: live
-
     def wait(self) -> None:
-        """Block until neither a snapshot nor a checkpoint reads the live tensors."""
+        """Block until the last snapshot is complete or has failed."""
         snapshot, self._in_flight = self._in_flight, None
         if snapshot is not None:
             began = time.perf_counter()
@@ -108,7 +90,6 @@ class Copier:
             if self._cost_s is not None:
                 waited_s = time.perf_counter() - began
                 self._pool.schedule.record_snapshot_cost(self._cost_s + waited_s, self._copy_s)
-        self._writes.release_live_tensors()
         self._stable.stop_watching()
 
     def close(self) -> None:
@@ -120,24 +101,24 @@ class Copier:
     def _seal(
         self,
         copy: Copy,
-        versions: Versions,
-        slot: Slot,
+        expected: dict[str, bytes],
+        buffer: Buffer,
         index: Index,
         end: int,
         mirroring: Mirroring | None,
     ) -> None:
         """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
-        began_cpu, began = time.thread_time(), time.perf_counter()
+        slot, began = buffer.slot, time.perf_counter()
         copy.run()
-        if changed := versions.changed():
-            raise CheckpointError(f"{changed[0]!r} changed while it was copied")
+        began_cpu = time.thread_time()
+        self._stable.verify(buffer.views, expected)
         try:
             slot.seal(index, end)
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
         self._copy_s = (self._cost_s or 0.0) + time.perf_counter() - began
-        if self._cost_s is not None and copy.uses_cpu:  # a background copy competes with training for CPU
+        if self._cost_s is not None and not expected:  # on the CPU, this thread competes with training
             self._cost_s += time.thread_time() - began_cpu
         if mirroring is not None:
             mirroring.send(slot, index.part.snapshot)

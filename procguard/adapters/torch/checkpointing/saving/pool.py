@@ -134,6 +134,17 @@ class BufferPool:
                 _warn_of_memory_shortage(len(self.schedule.buffers), dropped_mirrors=decision.drop_mirrors)
         return None if decision.copy_to is None else self.buffers[decision.copy_to]
 
+    def abandon_stale_mirror(self) -> None:
+        """While mirroring keeps failing, drop the last mirrored snapshot, which a resume would prefer."""
+        mirroring = self.mirroring
+        if mirroring is None or mirroring.newest is None or not mirroring.keeps_failing:
+            return
+        for buffer in self.buffers:
+            held = buffer.slot.read_sealed()
+            if held is not None and held.metadata.part.snapshot == mirroring.newest.snapshot:
+                self.clear(buffer)
+        mirroring.newest = None
+
     def newest_at(self, step: int | None) -> SnapshotHandle | None:
         """Return the newest snapshot if it is of ``step``."""
         return self.newest if self.newest is not None and self.newest.step == step else None

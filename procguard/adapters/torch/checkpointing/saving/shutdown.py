@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
+from procguard.adapters.torch.checkpointing.disk_writes import Content, DiskWrites
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.saving.copying import Copier
+from procguard.adapters.torch.checkpointing.saving.live_state import LiveState, read_without_snapshot
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
 from procguard.adapters.torch.checkpointing.saving.voting import Voter
 from procguard.adapters.torch.groups.rank_group import RankGroup
@@ -20,6 +21,7 @@ class FinalCheckpoint:
     memory: SnapshotMemory
     pool: BufferPool
     voter: Voter
+    state: LiveState
     copier: Copier
     writes: DiskWrites
 
@@ -36,15 +38,13 @@ class FinalCheckpoint:
             # A rank votes only after completing its previous snapshot. So once all have voted, this rank can
             # overwrite an older one.
             self.voter.wait()
-        final_step = self._prepare(step)
-        if final_step is None:
+        if (final := self._prepare(step, wait_for_ranks=wait_for_ranks)) is None:
             return
-        snapshot = self.pool.newest_at(final_step)
+        final_step, content = final
         is_published = self.writes.write_final(
             final_step,
-            self.copier.checkpoint_content(final_step, self.voter.serial, snapshot),
+            content,
             self.ranks,
-            is_live=snapshot is None,
             waits_for_ranks=wait_for_ranks and step is not None,
             is_writer=is_writer,
             is_complete=is_complete,
@@ -54,14 +54,16 @@ class FinalCheckpoint:
             if is_complete and is_writer and link is not None and self.ranks.rank == 0:
                 link.announce_finish(final_step)
 
-    def _prepare(self, step: int | None) -> int | None:
-        """Return the step to write, or None if there is nothing to save. Takes its snapshot if it can."""
-        has_trained = self.voter.serial > 0
+    def _prepare(self, step: int | None, *, wait_for_ranks: bool) -> tuple[int, Content] | None:
+        """Return the step and the content to write, if there are any. Takes a snapshot if it can."""
+        has_trained, newest = self.voter.serial > 0, self.pool.newest
         if step is None or not has_trained or self.pool.newest_at(step) is not None:
-            return None if self.pool.newest is None else self.pool.newest.step
+            return None if newest is None else (newest.step, newest.read)
+        captured = self.state.capture_final(step, self.voter.serial, waits_for_ranks=wait_for_ranks)
         index = self.pool.schedule.next_buffer()
-        if index is not None and self.copier.begin(
-            step, self.voter.serial, self.pool.buffers[index], blocking=True
-        ):
+        if index is not None and self.copier.begin(captured, self.pool.buffers[index], blocking=True):
             self.copier.wait()
-        return step
+        if (snapshot := self.pool.newest_at(step)) is not None:
+            return step, snapshot.read
+        live = read_without_snapshot(captured)
+        return step, lambda: live

@@ -11,7 +11,10 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots.schedule import Plan, Vote
 
 COMPARE_FIRST, COMPARE_EVERY = 8, 101
-"""The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
+"""The steps that compare replicated tensors even without a snapshot, for the sake of an exit handler.
+
+A prime does not coincide with a script's periodic averaging.
+"""
 
 
 class Voter:
@@ -46,7 +49,7 @@ class Voter:
     def record_lack_of_memory(self) -> None:
         self._failures = self._failures._replace(lacks_memory=True)
 
-    def vote_committed(self, step: int, *, is_writer: bool, wants_stop: bool, needs_mirror: bool) -> None:
+    def vote_committed(self, step: int, *, is_writer: bool, wants_stop: bool) -> None:
         """Vote after a successful step. The copy of the previous snapshot must have ended."""
         schedule, mirroring = self._pool.schedule, self._pool.mirroring
         if self._keep_every and step % self._keep_every == 0:
@@ -59,7 +62,7 @@ class Voter:
             wants_stop=wants_stop,
         )
         if mirroring is not None:
-            vote = mirroring.vote(vote._replace(needs_mirror=needs_mirror), time.monotonic())
+            vote = mirroring.vote(vote._replace(needs_mirror=True), time.monotonic())
         self.serial = self._num_votes + 1
         self._cast(vote)
 

@@ -1,0 +1,49 @@
+"""Decides which tensors are copied while training continues, and proves that those copies are intact.
+
+A script can write through ``.data`` at any time, and restore the old values before the copy ends. No version
+counter shows that, so each copy is compared with a digest from the moment at which the snapshot began.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from procguard.adapters.torch.checkpointing.buffers import Versions
+from procguard.adapters.torch.checkpointing.capture import Capture
+from procguard.adapters.torch.state.digests import digests
+from procguard.errors import CheckpointError
+
+
+def is_worth_overlapping(tensor: torch.Tensor) -> bool:
+    """In host memory, a digest costs more than a blocking copy."""
+    return tensor.is_cuda
+
+
+class StableTensors:
+    """Tracks which tensors change only in ``optimizer.step``, so that they can be read in the background."""
+
+    def __init__(self) -> None:
+        self._volatile: set[str] = set()
+        """The keys of the tensors that have changed at another time, for example in the forward pass."""
+        self._watched = Versions((), {})
+
+    def select(self, keys: list[str], capture: Capture) -> list[str]:
+        """Return those of ``keys`` to copy in the background, and watch their version counters."""
+        stable = capture.trained - self._volatile
+        selected = [key for key in keys if key in stable and is_worth_overlapping(capture.data[key])]
+        self._watched = Versions(selected, capture.tensors)
+        return selected
+
+    def verify(self, copies: Mapping[str, torch.Tensor], expected: Mapping[str, bytes]) -> None:
+        """Raise ``CheckpointError`` if a copy lacks its expected digest. Its tensor is no longer stable."""
+        found = digests([copies[key] for key in expected])
+        if changed := [key for key, digest in zip(expected, found, strict=True) if digest != expected[key]]:
+            self._volatile.update(changed)
+            raise CheckpointError(f"{changed[0]!r} changed while it was copied")
+
+    def stop_watching(self) -> None:
+        """Call before an update. The watched tensors that have already changed are no longer stable."""
+        self._volatile.update(self._watched.changed())
+        self._watched = Versions((), {})

@@ -1,0 +1,101 @@
+"""Finds the tensors that are equal on the ranks of a DDP group, so that they can be stored once.
+
+DDP does not guarantee that: a script may skip the all-reduce, as in local SGD, and an optimizer may divide
+its work among the ranks. The ranks therefore compare digests of the whole tensors, one for each *group*.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from typing import Any
+
+from procguard.adapters.torch.checkpointing.capture import Capture
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.state.digests import DIGEST_BYTES, digests
+from procguard.client.healing.shards import is_dtensor
+from procguard.snapshots.format import KeyPath
+
+COMPARED_BYTES_MIN = 32 << 10
+"""Each rank keeps its own copy of a smaller tensor, unless that is a parameter or optimizer state."""
+BUCKETS = 32
+"""The number of groups for the other tensors. It bounds the size of the ranks' messages."""
+
+Gather = Callable[[Any], "list[Any] | None"]
+"""Returns every rank's value, or None on all ranks if they cannot communicate."""
+
+
+class Digests:
+    """The digests of the tensors of one ``Capture``. Each is computed once, when it is first needed."""
+
+    def __init__(self, capture: Capture) -> None:
+        self._capture = capture
+        self._known: dict[str, bytes] = {}
+
+    def of(self, keys: Iterable[str]) -> dict[str, bytes]:
+        originals = {key: self._capture.aliases.get(key, key) for key in keys}
+        missing = [key for key in dict.fromkeys(originals.values()) if key not in self._known]
+        self._known.update(zip(missing, digests([self._capture.data[key] for key in missing]), strict=True))
+        return {key: self._known[original] for key, original in originals.items()}
+
+
+class Replication:
+    """Remembers which tensors were equal on ``model.replicated_ranks`` when they were last compared."""
+
+    def __init__(self, model: ModelState) -> None:
+        self._model = model
+        self._shared: frozenset[KeyPath] = frozenset()
+        self._different: set[str] = set()
+        """The groups that have ever differed. They are not hashed again."""
+        self._grouped_paths: dict[str, KeyPath] | None = None
+        self._groups: dict[str, list[str]] = {}
+
+    def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
+        return self._model.replicated_ranks if path in self._shared else None
+
+    def compare(
+        self, capture: Capture, known: Digests, gather: Gather
+    ) -> tuple[bool, tuple[int, str] | None]:
+        """Compare the ranks' tensors. All ranks of the job must call this.
+
+        Returns whether ``holders_of`` has changed, and the value for ``Part.unverified``.
+        """
+        ranks, groups = self._model.replicated_ranks, self._groups_of(capture)
+        own = {name: _digest_of(keys, capture, known) for name, keys in groups.items()}
+        if (found := gather(own)) is None:
+            shared = [key for key, path in capture.paths.items() if path in self._shared]
+            return False, (ranks[0], _digest_of(shared, capture, known)) if shared else None
+        for theirs in (found[rank] for rank in ranks):
+            self._different.update(name for name, _ in own.items() ^ theirs.items())
+        equal = (groups[name] for name in groups.keys() - self._different)
+        before, self._shared = self._shared, frozenset(capture.paths[key] for keys in equal for key in keys)
+        return before != self._shared, None
+
+    def _groups_of(self, capture: Capture) -> dict[str, list[str]]:
+        """Return the keys of the tensors in each group that may still be equal."""
+        if capture.paths is not self._grouped_paths and len(self._model.replicated_ranks) > 1:
+            self._grouped_paths, self._groups = capture.paths, {}
+            for key in capture.paths:
+                if (name := _group_of(key, capture)) is not None:
+                    self._groups.setdefault(name, []).append(key)
+        return {name: keys for name, keys in self._groups.items() if name not in self._different}
+
+
+def _group_of(key: str, capture: Capture) -> str | None:
+    path = capture.paths[key]
+    if is_dtensor(capture.tensors[key]):  # its placements name its holders
+        return None
+    if key in capture.trained:
+        return str(path[0])
+    if key in capture.aliases or capture.data[key].nbytes < COMPARED_BYTES_MIN:
+        return None
+    return str(zlib.crc32(ascii(path[:-1]).encode()) % BUCKETS)
+
+
+def _digest_of(keys: list[str], capture: Capture, known: Digests) -> str:
+    """Also covers the keys and which tensors are tied, because the ranks derive their layout from those."""
+    total = blake2b(digest_size=DIGEST_BYTES)
+    for key, digest in sorted(known.of(keys).items()):
+        total.update(ascii((key, capture.aliases.get(key))).encode() + digest)
+    return total.hexdigest()

@@ -1,0 +1,28 @@
+"""A digest depends on every element of a tensor, and on neither its strides nor its device."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from procguard.adapters.torch.state import digests as module
+from procguard.adapters.torch.state.digests import digests
+
+
+def test_each_element_the_shape_and_the_dtype_change_the_digest():
+    zeros = torch.zeros(1100)  # one row of sums, and a remainder
+    changed = [zeros.index_fill(0, torch.tensor(index), 1) for index in range(len(zeros))]
+    tensors = [zeros, zeros.view(11, 100), zeros.int(), -zeros, *changed]
+    assert len(set(digests(tensors))) == len(tensors)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.complex64])
+def test_a_view_has_the_digest_of_its_copy_also_with_the_sums_for_devices(dtype):
+    whole = torch.randn(401, 399, generator=torch.Generator().manual_seed(0)).to(dtype)
+    views = [whole.T, whole[1:], whole[3, 4], whole[:0], whole.conj()]
+    copies = [torch.empty(each.shape, dtype=dtype).copy_(each) for each in views]
+    sums = module._device_sums(views)
+    assert digests(views) == digests(copies) == list(map(module._hash, views, sums))
