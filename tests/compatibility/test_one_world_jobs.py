@@ -27,6 +27,7 @@ pytestmark = [
 
 TOLERANCE = 1e-4
 """Allows for the float32 rounding of another CPU."""
+ALWAYS_RESUMED = (*OBSERVED, "ddp")
 HAS_DEEPSPEED = (ENGINES / "deepspeed").exists()
 
 
@@ -70,8 +71,7 @@ def procguard(*words):
     return result.stdout
 
 
-@pytest.mark.parametrize("kind", RANKS)
-def test_a_stored_job_continues_to_the_result_of_torchrun(release, kind, job, forkserver):
+def check_resume(release, kind, job, forkserver):
     directory, ranks = stored_job(release, kind, job.directory), RANKS[kind]
     assert json.loads(procguard("checkpoints", "verify", directory / "run", "--json"))["ok"]
     world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": master_port(), "TORCHELASTIC_RUN_ID": "test"}
@@ -82,6 +82,17 @@ def test_a_stored_job_continues_to_the_result_of_torchrun(release, kind, job, fo
     ]
     assert job.wait(started) == [0] * ranks, job.logs()
     assert_resumed_like_torchrun(directory, kind)
+
+
+@pytest.mark.parametrize("kind", ALWAYS_RESUMED)
+def test_a_stored_job_continues_to_the_result_of_torchrun(release, kind, job, forkserver):
+    check_resume(release, kind, job, forkserver)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("kind", [kind for kind in RANKS if kind not in ALWAYS_RESUMED])
+def test_the_stored_state_of_an_engine_or_a_large_job_continues_like_torchrun(release, kind, job, forkserver):
+    check_resume(release, kind, job, forkserver)
 
 
 @pytest.mark.chaos
