@@ -35,7 +35,7 @@ def _host_sums(tensor: torch.Tensor) -> bytes:
     memory = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
     end = len(memory) - len(memory) % ROW_BYTES
     if not end:
-        return memory.tobytes()
+        return bytes(memory)
     words, sums = memory[:end].view("<i8").reshape(-1, len(_OF_WORDS)), []
     halves = np.empty_like(words[:BLOCK_ROWS])
     for start in range(0, len(words), BLOCK_ROWS):

@@ -18,7 +18,7 @@ from procguard.errors import CheckpointError
 
 def is_worth_overlapping(tensor: torch.Tensor) -> bool:
     """In host memory, a digest costs more than a blocking copy."""
-    return tensor.is_cuda
+    return bool(tensor.is_cuda)
 
 
 class StableTensors:

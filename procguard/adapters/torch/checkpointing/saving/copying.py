@@ -57,7 +57,7 @@ class Copier:
             mirror: send the completed snapshot to another node.
         """
         began = time.perf_counter()
-        capture, part = state.capture, state.index.part
+        capture, part = state.capture, state.metadata.part
         self._pool.clear(buffer)
         is_new = not buffer.views
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
@@ -74,7 +74,7 @@ class Copier:
         mirroring = self._pool.mirroring if mirror else None
         if mirroring is not None:
             mirroring.begin(part.snapshot, part.step)
-        seal = partial(self._seal, copy, expected, buffer, state.index, state.end, mirroring)
+        seal = partial(self._seal, copy, expected, buffer, state.metadata, state.end, mirroring)
         self._in_flight = SnapshotHandle(part.step, buffer, self._thread.submit(seal), time.time())
         return self._in_flight
 
@@ -126,12 +126,12 @@ class Copier:
 
 def _allocate(buffer: Buffer, state: CapturedState) -> bool:
     """Make ``buffer`` fit ``state``. If there is too little memory, free the buffer and return False."""
-    part = state.index.part
+    part = state.metadata.part
     pin_memory = any(each.is_cuda for each in state.capture.data.values())
     try:
         with pause_progress("allocating a snapshot") if state.end > SLOW_BUFFER_BYTES else nullcontext():
             buffer.allocate(
-                part.chunks, state.end, partial(spare_bytes, len(state.index.neighbors)), pin_memory
+                part.chunks, state.end, partial(spare_bytes, len(state.metadata.neighbors)), pin_memory
             )
     except MemoryError as error:
         _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)

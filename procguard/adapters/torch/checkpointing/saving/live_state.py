@@ -37,7 +37,7 @@ class SnapshotLabels(NamedTuple):
 class CapturedState(NamedTuple):
     """One rank's state after a step. The tensors have not been copied."""
 
-    index: Index
+    metadata: Index
     capture: Capture
     end: int
     """The offset in a snapshot buffer at which the tensors end."""
@@ -154,4 +154,4 @@ def read_without_snapshot(state: CapturedState) -> tuple[Part, ReadChunk]:
             view = bytes_of(tensor.resolve_conj().resolve_neg().contiguous())
         yield from (view[start : start + PIECE_BYTES] for start in range(0, len(view), PIECE_BYTES))
 
-    return state.index.part, read
+    return state.metadata.part, read
