@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -40,10 +41,10 @@ class Worker:
         """Return the step to train to. The injector sets it after its last fault."""
         return read(self.directory.last_step, int) or sys.maxsize
 
-    def weights(self, model: torch.nn.Module) -> Weights:
-        """Return this rank's parameters, without a collective. FSDP2 splits them along dimension 0."""
+    def weights(self, model: torch.nn.Module, more: Sequence[torch.Tensor] = ()) -> Weights:
+        """Return this rank's parameters and ``more``, without a collective. FSDP2 splits dimension 0."""
         pieces, offset = [], 0
-        for parameter in model.parameters():
+        for parameter in (*model.parameters(), *more):
             local, start = parameter.detach(), offset
             if self.plan.layout.fsdp:
                 rows = math.ceil(len(parameter) / self.world_size)

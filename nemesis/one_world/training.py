@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -49,9 +50,9 @@ def build(worker: Worker) -> tuple[Regression, Augmented]:
     return Regression(network), Augmented(features, targets)
 
 
-def commit(worker: Worker, step: int, model: nn.Module) -> bool:
+def commit(worker: Worker, step: int, model: nn.Module, more: Sequence[torch.Tensor] = ()) -> bool:
     """Pace a step that has updated the weights, and log it. Returns whether it is the job's last one."""
     began = time.monotonic()
     time.sleep(worker.plan.settings.pace_s)
-    worker.log("commit", step, began=began, members=1, weights=worker.weights(model))
+    worker.log("commit", step, began=began, members=1, weights=worker.weights(model, more))
     return step >= worker.last_step()

@@ -39,7 +39,8 @@ def main(worker: Worker) -> None:
             optimizer.step()
             scheduler.step()
             step += 1
-            training.commit(worker, step, module)
+            # Rounding usually hides the last bit of a gradient from the weights, so log the gradients too.
+            training.commit(worker, step, module, [each.grad for each in module.parameters()])
             if checkpointer:
                 checkpointer.end_step()
     worker.log("final", step, weights=worker.weights(module))
