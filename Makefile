@@ -92,7 +92,7 @@ test-oldest: $(OLDEST)/.ready
 	PATH="$(abspath $(OLDEST))/bin:$$PATH" python -m pytest -q $(PARALLEL) \
 		tests/wire tests/transport tests/config tests/cli tests/demo/test_view.py tests/demo/test_train_digits.py \
 		tests/web/routes tests/web/test_metrics.py tests/web/test_api_*.py tests/lighthouse/test_page_process.py \
-		tests/adapters/torch tests/adapters/lightning tests/adapters/transformers \
+		tests/adapters/torch tests/adapters/auto tests/adapters/lightning tests/adapters/transformers tests/no_harm \
 		tests/adapters/torchelastic/test_store.py tests/adapters/test_framework_internals.py \
 		tests/deploy/test_manifests.py tests/compatibility/test_released_examples.py
 

@@ -21,7 +21,7 @@ from benchmarks.gray_job import Job, Network, Setup, Trainer, finish_step, runni
 from benchmarks.managers import KINDS, PROCGUARD, TORCHFT
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.adapters.torch import DistributedDataParallel
-from procguard.adapters.torch.gradients.nonfinite import FiniteCheck
+from procguard.adapters.torch.replicas.gradients.nonfinite import FiniteCheck
 from procguard.client.step.recorder import StepRecorder
 
 FAULTS = ("error", "cut", "nan", "straggler")

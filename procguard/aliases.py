@@ -36,13 +36,13 @@ ALIASES: dict[str, tuple[str, ...]] = {
     # Release ddb7537c
     "adapters.torch.trainer_manager": (
         "client.writer_election",
-        "adapters.torch.trainers.checkpoint_writer",
-        "adapters.torch.trainers.checkpoint_directory",
-        "adapters.torch.trainers.evaluation",
-        "adapters.torch.setup.options",
+        "adapters.torch.replicas.trainers.checkpoint_writer",
+        "adapters.torch.replicas.trainers.checkpoint_directory",
+        "adapters.torch.replicas.trainers.evaluation",
+        "adapters.torch.replicas.setup.options",
     ),
-    "adapters.torch.trainer_replica": ("adapters.torch.setup.builder",),
-    "adapters.torch.verifying_manager": ("adapters.torch.manager.training_manager",),
+    "adapters.torch.trainer_replica": ("adapters.torch.replicas.setup.builder",),
+    "adapters.torch.verifying_manager": ("adapters.torch.replicas.manager.training_manager",),
     # Release f66c57f3
     **dict.fromkeys(("agent.diagnosis", "agent.files", "agent.hosting", "agent.narration"), ()),
     **dict.fromkeys(("agent.replicas", "agent.torch_compat", "agent.warm", "agent.watch"), ()),
@@ -50,6 +50,26 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "agent.warm.spare_agent": ("agent.workers.standby",),
     "agent.warm.spare_program": ("agent.workers.standby",),
     "transport.zmq.endpoints": ("transport.zmq.lighthouse_transport", "transport.zmq.member_transport"),
+    # Release 13b36b59
+    "adapters.observers": (),
+    "adapters.observers.choice": ("adapters.auto.mode", "snapshots.state_keys"),
+    "adapters.observers.loader_tap": (
+        "adapters.torch.state.data.tracker",
+        "adapters.torch.state.data.workers",
+    ),
+    "adapters.torch.checkpointing.model_state": (
+        "adapters.torch.state.model",
+        "adapters.torch.state.data.tracker",
+    ),
+    "adapters.observers.values": ("adapters.torch.state.object_values", "adapters.torch.state.signatures"),
+    "adapters.torch.checkpointing.checkpointer": (
+        "adapters.torch.one_world.checkpointer",
+        "adapters.torch.state.job",
+    ),
+    "adapters.torch.checkpointing.user_values": (
+        "adapters.torch.state.values",
+        "adapters.torch.replicas.manager.script_state",
+    ),
     # ProcGuard 0.x
     "adapters.base": ("guard.communication.base", "transport.base"),
     "adapters.mock_adapter": ("guard.communication.mock",),
@@ -70,25 +90,27 @@ If several of these modules define the same name, the first one wins.
 _REGROUPED = {
     # Release ddb7537c
     ("system", "system.network"): "interfaces peer_ports servers webhook",
-    ("adapters.torch", "adapters.torch.checkpointing"): "resumed_state",
-    ("adapters.torch", "adapters.torch.data"): (
+    ("adapters.torch", "adapters.torch.replicas.manager"): "resumed_state training_manager",
+    ("adapters.torch", "adapters.torch.replicas.data"): (
         "batch_order batch_schedule custom_order elastic_loader elastic_sampler generator_order "
         "global_batch indexed_source micro_batches sampler shard_readers shards stream_plan stream_source "
         "worker_signals epoch_passes"
     ),
-    ("adapters.torch", "adapters.torch.gradients"): (
+    ("adapters.torch", "adapters.torch.replicas.gradients"): (
         "backward_end bucket ddp launch_order nonfinite rank_exchange reduction running_statistics "
         "optimizer kept_gradients"
     ),
     ("adapters.torch", "adapters.torch.groups"): (
         "backends completion futures group nccl payload quorum store rank_group rank_values"
     ),
-    ("adapters.torch", "adapters.torch.manager"): "training_manager",
     ("adapters.torch", "adapters.torch.model"): "parallelism parameter_groups whole_tensors seeding",
-    ("adapters.torch", "adapters.torch.setup"): "preparation healed_parts",
-    ("adapters.torch", "adapters.torch.trainers"): "checkpoint_directory event_files change_summary",
-    ("adapters.torch", "adapters.torch.verification"): "final_weights state_difference duplicate_data",
-    ("adapters.torch", "adapters.torch.wrappers"): "prepared prepared_step updates discovered_state",
+    ("adapters.torch", "adapters.torch.replicas.setup"): "preparation healed_parts",
+    ("adapters.torch", "adapters.torch.replicas.trainers"): "checkpoint_directory event_files change_summary",
+    (
+        "adapters.torch",
+        "adapters.torch.replicas.verification",
+    ): "final_weights state_difference duplicate_data",
+    ("adapters.torch", "adapters.torch.replicas.wrappers"): "prepared prepared_step updates discovered_state",
     # Release f66c57f3
     ("adapters", "guard"): "communication",
     ("agent", "agent.checks"): "readiness",
@@ -111,6 +133,18 @@ _REGROUPED = {
         "active_checks failure_delivery monitor monitor_settings monitored_workers process_exits reports "
         "rules url_checks watched_worker"
     ),
+    # Release 13b36b59
+    (
+        "adapters.torch",
+        "adapters.torch.replicas",
+    ): "data gradients loop manager repeats setup trainers verification wrappers",
+    ("adapters.observers", "adapters.torch.state"): "attributes",
+    ("adapters.observers", "adapters.torch.state.data"): "position other_loaders",
+    (
+        "adapters.torch.checkpointing",
+        "adapters.torch.replicas.manager",
+    ): "manager_checkpoints manager_state resumed_state",
+    ("adapters.torch.checkpointing", "adapters.torch.state"): "engines",
 }
 """The modules that kept their names, by their old and their current package."""
 
@@ -181,6 +215,12 @@ MOVED = {
     "process.remote_messages": "guard.remote.messages",
     "wire.roster_messages": "wire.node_list_messages",
     # Release 13b36b59
+    "adapters.observers.ddp_state": "adapters.torch.state.ddp",
+    "adapters.observers.for_lightning": "adapters.torch.one_world.lightning",
+    "adapters.observers.for_transformers": "adapters.torch.one_world.transformers",
+    "adapters.observers.training": "adapters.torch.one_world.trainer_session",
+    "adapters.torch.checkpointing.generators": "adapters.torch.state.rng",
+    "client.healing.tensor_sums": "arrays.device_sums",
     "adapters.torch.checkpointing.consolidation": "adapters.torch.checkpointing.resuming.recovery",
     "adapters.torch.checkpointing.restoration": "adapters.torch.checkpointing.resuming.mirror_transfer",
     **{
@@ -212,8 +252,19 @@ RENAMED = {
     "adapters.torch.checkpointing.consolidation": {"Consolidation": "SnapshotRecovery"},
     "adapters.torch.checkpointing.spill": {"Consolidation": "SnapshotRecovery"},
     "adapters.torch.checkpointing.restoration": {"restore": "transfer_mirrors"},
+    "adapters.observers.choice": {"ObserverChoice": "ModeChoice", "LOOP_KEY": "OLD_LOOP_KEY"},
+    "adapters.observers.for_lightning": {"observe": "follow"},
+    "adapters.observers.for_transformers": {"observe": "follow"},
+    "adapters.observers.loader_tap": {
+        "Tap": "LoaderTracker",
+        "tap_of": "tracker_of",
+        "attributes_of": "loader_attributes",
+    },
+    "adapters.observers.training": {"ObservedTraining": "TrainerSession"},
+    "adapters.observers.values": {"NotPlain": "Unrestorable", "encode": "encoded", "decode": "decoded"},
+    "adapters.torch.checkpointing.model_state": {"fingerprint": "sample_checksum"},
     # Modules that still have their path
-    "adapters.torch.loop": {
+    "adapters.torch.replicas.loop": {
         "Share": "Contribution",
         "share_of": "contribution_of",
         "lacks_step": "backward_must_start_step",
@@ -222,8 +273,8 @@ RENAMED = {
     "client.step.replica": {"Replica.hears_of_peers": "receives_peer_failures"},
     "guard.recovery.state": {"StateManager.update_if_kept": "update_if_saved"},
     "adapters.torchft.manager_client": {"ManagerClient.take_seat": "register_rank"},
-    "adapters.torch.data.batch_schedule": {"BatchSchedule.give_back": "rewind_step"},
-    "adapters.torch.gradients.ddp": {
+    "adapters.torch.replicas.data.batch_schedule": {"BatchSchedule.give_back": "rewind_step"},
+    "adapters.torch.replicas.gradients.ddp": {
         "DistributedDataParallel.step_counted": "on_commit",
         "DistributedDataParallel.trained": "requires_grad_flags",
         "DistributedDataParallel.train_those": "set_requires_grad_flags",

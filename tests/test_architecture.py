@@ -28,11 +28,12 @@ PACKAGE = REPOSITORY / "procguard"
 
 
 PURE = {
-    "adapters.torch.data.batch_order",
-    "adapters.torch.loop.position",
-    "adapters.torch.repeats.norm_history",
-    "adapters.torch.repeats.rules",
+    "adapters.torch.replicas.data.batch_order",
+    "adapters.torch.replicas.loop.position",
+    "adapters.torch.replicas.repeats.norm_history",
+    "adapters.torch.replicas.repeats.rules",
     "adapters.torchelastic.parameters",
+    "arrays.dtensors",
     "report.accounting",
     "report.journal",
     "report.record",

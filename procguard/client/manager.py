@@ -250,6 +250,6 @@ class Manager(Replica):
 
 def device_sums(tensors: Sequence[Any], row_bytes: int, weights: bytes = b"") -> Sequence[bytes]:
     """Checksum tensors on their device, viewing each tensor's memory as rows of ``row_bytes`` bytes."""
-    from procguard.client.healing.tensor_sums import device_sums as torch_device_sums  # imports torch
+    from procguard.arrays.device_sums import device_sums as torch_device_sums  # imports torch
 
     return torch_device_sums(tensors, row_bytes, weights)

@@ -141,14 +141,14 @@ class Inspector:
 
     def thread_stacks(self) -> list[stacks.Stack]:
         """Return all stacks, the main thread's first. Unlike ``state``, this is cheap enough to repeat."""
-        frames = sys._current_frames()
+        frames = stacks.current_frames()
         del frames[threading.get_ident()]  # it would form a reference cycle
         main = frames.pop(self._main_thread, None)
         return [stacks.stack_of(stacks.walk(frame)) for frame in (main, *frames.values())]
 
     def batches_loaded(self) -> list[int]:
         """Return the batch count of each ``DataLoader`` that the main thread waits for."""
-        counts, frame = [], sys._current_frames().get(self._main_thread)
+        counts, frame = [], stacks.current_frames().get(self._main_thread)
         while frame is not None:
             if frame.f_code.co_name == "__next__" and frame.f_code.co_filename.endswith("dataloader.py"):
                 counts.append(getattr(frame.f_locals.get("self"), "_num_yielded", 0))
@@ -156,7 +156,7 @@ class Inspector:
         return counts
 
     def _add_threads(self, state: dict[str, Any]) -> None:
-        frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
+        frames = {ident: list(stacks.walk(frame)) for ident, frame in stacks.current_frames().items()}
         # Drop this thread's frames to avoid a reference cycle that would keep all threads' frames alive.
         del frames[threading.get_ident()]
         main = frames.pop(self._main_thread, [])
@@ -226,7 +226,7 @@ class Inspector:
             or self._polled_at < self._changed_at + WATCHDOG_STALL_S
         ):
             return {}
-        stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))
+        stack = stacks.stack_of(stacks.walk(stacks.current_frames().get(self._main_thread)))
         is_pending = any(enqueued > completed for enqueued, completed in self._collective_counts().values())
         return {"by_watchdog": True, "stack": stack, "wait": {} if is_pending else None}
 

@@ -6,8 +6,10 @@ injects into worker processes.
 
 from __future__ import annotations
 
+import gc
 import re
 import signal
+import sys
 from collections.abc import Iterable, Iterator
 from types import FrameType
 
@@ -25,6 +27,17 @@ _ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
 
 Stack = list[tuple[str, int, str]]
 """The file, line and function of each frame, innermost last."""
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return each thread's innermost frame. In Python 3.11, a collection in that call can deadlock."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return sys._current_frames()
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def walk(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:

@@ -20,7 +20,7 @@ import transformers
 
 from procguard.adapters.accelerate import Accelerator
 from procguard.adapters.lightning import ProcGuardStrategy
-from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.errors import UsageError
 from procguard.snapshots import keeper

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.environments.transformers_names import OPTIONAL, wrapped_functions
+
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.filterwarnings("ignore"),
@@ -118,3 +120,17 @@ def test_private_attributes_that_the_adapter_uses_exist_in_the_installed_framewo
     }
     assert used
     assert used - upstream == set()
+
+
+@pytest.mark.parametrize("package", ["lightning", "pytorch_lightning", "transformers"])
+def test_private_and_wrapped_names_of_the_one_world_front_end_exist_in_the_installed_framework(package):
+    root = Path(pytest.importorskip(package).__file__).parent
+    files = root.glob("train*.py") if package == "transformers" else root.rglob("*.py")
+    if package != "transformers":  # a logged metric inherits from this class
+        files = [*files, Path(import_module("torchmetrics.metric").__file__)]
+    upstream = {name for file in files for name in re.findall(r"(?:def |\.)(\w+)", file.read_text("utf-8"))}
+    module = import_module(f"procguard.adapters.torch.one_world.{package.removeprefix('pytorch_')}")
+    tree = ast.parse(inspect.getsource(module))
+    wrapped = {name for _, name, _ in wrapped_functions(ast.walk(tree))}
+    used = {*private_names(tree, inherited=()), *wrapped} - OPTIONAL.keys() - {"skip_first_batches"}
+    assert len(wrapped) > 8 and used - upstream == set()

@@ -90,6 +90,8 @@ def class_facts(name, cls):
     members = set()
     for base in filter(is_own, cls.__mro__):
         members |= {*vars(base), *vars(base).get("__annotations__", ())}
+        if not is_own(base.__init__):  # PyTorch's has an assignment in a comment
+            continue
         with suppress(OSError, TypeError):  # a generated constructor has no source
             members.update(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(base.__init__)))
     for member in sorted(members):

@@ -52,6 +52,14 @@ REWRITTEN = """
     process.log_rotation process.worker remote_agent.core wire.roster_messages
 """
 """The modules of f66c57f3 that lost names or arguments in 13b36b59. Their paths still import."""
+INTERNAL = """
+    adapters.observers.attributes adapters.observers.choice adapters.observers.ddp_state
+    adapters.observers.loader_tap adapters.observers.other_loaders adapters.observers.position
+    adapters.observers.training adapters.observers.values adapters.torch.checkpointing.model_state
+    adapters.torch.checkpointing.restoration adapters.observers.for_lightning
+    adapters.observers.for_transformers
+"""
+"""Modules that were internal in 13b36b59. Their functions and classes import, but may have other members."""
 
 
 def changed_modules(package):
@@ -92,11 +100,13 @@ def broken_modules(source, tmp_path_factory):
     ("release", "known"),
     [
         pytest.param("f66c57f3", REWRITTEN, id="f66c57f3", marks=pytest.mark.chaos),
-        pytest.param("13b36b59", "", id="13b36b59"),
+        pytest.param("13b36b59", INTERNAL, id="13b36b59"),
     ],
 )
 def test_modules_behind_old_import_paths_keep_their_names_and_arguments(broken_modules, release, known):
-    assert {name: each for name, each in broken_modules(release).items() if name not in known.split()} == {}
+    broken = broken_modules(release)
+    assert {name: each for name, each in broken.items() if name not in known.split()} == {}
+    assert [fact for name in INTERNAL.split() for fact in broken.get(name, ()) if fact.isidentifier()] == []
 
 
 @pytest.mark.chaos
@@ -117,9 +127,8 @@ def test_a_generator_order_takes_a_size_and_shuffles_like_the_loader():
 
 
 def test_a_finite_check_returns_its_flags_in_the_form_of_either_release():
-    from procguard.adapters.torch.nonfinite import LAST_CHECK_FINITE, FiniteCheck
-
     from procguard.adapters.torch.gradients.norms import GradientNorms
+    from procguard.adapters.torch.nonfinite import LAST_CHECK_FINITE, FiniteCheck
 
     manager = SimpleNamespace(on_nonfinite="exclude", steps_begun=lambda: 1)
     check = FiniteCheck(manager, GradientNorms(), ranks_finish_together=True)

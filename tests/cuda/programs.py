@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import Checkpointer, ProcessGroupGloo, prepare
-from procguard.adapters.torch.gradients import ddp
+from procguard.adapters.torch.replicas.gradients import ddp
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of

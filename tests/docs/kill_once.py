@@ -13,7 +13,7 @@ import signal
 import sys
 from pathlib import Path
 
-from procguard.client.healing.shards import local
+from procguard.arrays.dtensors import local
 from procguard.client.healing.state_tree import by_path
 from procguard.client.step.driver import StepDriver
 

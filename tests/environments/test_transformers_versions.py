@@ -73,3 +73,19 @@ def test_each_minor_release_in_the_range_is_checked_once():
     available = ["6.0.0", "5.11.0rc1", "5.10.2", "5.10.10", "5.3.0", "5.2.0"]
     assert last_patch_releases(available, SpecifierSet(">=5.3,<6")) == ["5.3.0", "5.10.10"]
     assert "5.3.0" in declared_range()
+
+
+WRAPPING = """
+def follow(trainer):
+    wrap(patches, trainer, "_run", run)
+
+def run(original, **arguments):
+    return arguments["trial"]
+"""
+
+
+@pytest.mark.parametrize(("old", "new"), [("_run", "_renamed"), ("self._run(trial=1)", "self._run(1)")])
+def test_a_wrapped_method_that_is_gone_or_called_differently_is_reported(old, new):
+    found = problems(Adapter([WRAPPING]), {"a": release(UPSTREAM), "b": release(UPSTREAM.replace(old, new))})
+    (problem,) = found["b"]
+    assert found["a"] == [] and "_run" in problem

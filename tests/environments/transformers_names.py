@@ -56,6 +56,7 @@ class Adapter:
         self.own = {name for each in trainers for name in _members(each)}
         self.methods = [method for each in trainers for method in _methods(each)]
         self.trainer_nodes = [node for each in trainers for node in ast.walk(each)]
+        self.wrapped = list(wrapped_functions(self.nodes))
         self.imports = [
             (node.module, alias.name)
             for node in self.nodes
@@ -65,12 +66,21 @@ class Adapter:
 
     def attributes(self, holder):
         found = _attributes(self.nodes, {holder, f"_{holder}"})
+        found |= {name for owner, name, _ in self.wrapped if holder.endswith(owner) and name not in OPTIONAL}
         return found | _attributes(self.trainer_nodes, {"self", "super"}) if holder == "trainer" else found
 
     def private_strings(self):
         """Return the private names that may be looked up with ``vars`` or ``getattr``."""
         values = (node.value for node in self.nodes if isinstance(node, ast.Constant))
         return {each for each in values if isinstance(each, str) and each.startswith("_")}
+
+
+def wrapped_functions(nodes):
+    """Yield the owner's name, the function's name and the wrapper's name of each call of ``wrap``."""
+    for call in _calls(nodes):
+        if isinstance(call.func, ast.Name) and call.func.id == "wrap":
+            _, owner, name, wrapper = call.args
+            yield str(_last_name(owner)), name.value, _last_name(wrapper)
 
 
 def problems(adapter: Adapter, releases: Mapping[str, Release]) -> dict[str, list[str]]:
@@ -110,7 +120,14 @@ def _call_problems(adapter: Adapter, release: Release) -> Iterator[str]:
     for call in _method_calls(adapter.trainer_nodes):
         if call.func.attr in theirs and not _accepts(theirs[call.func.attr], call):
             yield f"Trainer does not accept {ast.unparse(call)}"
+    functions = {each.name: each for each in adapter.nodes if isinstance(each, ast.FunctionDef)}
+    wrappers = {
+        name: functions.get(wrapper) for owner, name, wrapper in adapter.wrapped if owner == "trainer"
+    }
     for call in _method_calls(ast.walk(trainer)):
+        wrapper = wrappers.get(call.func.attr)
+        if wrapper and not _keywords_read(wrapper) <= {each.arg for each in call.keywords}:
+            yield f"the wrapper does not accept {ast.unparse(call)}"
         for method in adapter.methods:
             if method.name == call.func.attr and not (
                 _accepts(method, call) and _keywords_read(method) <= {each.arg for each in call.keywords}
@@ -143,9 +160,9 @@ def _accepts(function, call):
 
 
 def _keywords_read(method):
-    """Return each ``name`` for which the method uses ``kwargs["name"]``."""
+    """Return each ``name`` for which the method uses ``kwargs["name"]`` or ``arguments["name"]``."""
     lookups = (node for node in ast.walk(method) if isinstance(node, ast.Subscript))
-    return {each.slice.value for each in lookups if _last_name(each.value) == "kwargs"}
+    return {each.slice.value for each in lookups if _last_name(each.value) in ("kwargs", "arguments")}
 
 
 def _calls(nodes):

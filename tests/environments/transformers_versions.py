@@ -1,4 +1,4 @@
-"""Checks the names that the Transformers adapter uses against every minor release in the declared range.
+"""Checks the names that both Transformers adapters use against every minor release in the declared range.
 
 Run ``python -m tests.environments.transformers_versions``. It downloads the last patch release of each minor
 release with pip, installs nothing, and exits with 1 if a release lacks a name or rejects a call.
@@ -27,9 +27,13 @@ DOWNLOADS_MAX = 4
 PIP_TIMEOUT_S = 300
 
 
-def adapter() -> Adapter:
-    files = sorted((REPOSITORY / "procguard/adapters/transformers").rglob("*.py"))
-    return Adapter(file.read_text(encoding="utf-8") for file in files)
+def adapters() -> dict[str, Adapter]:
+    package = REPOSITORY / "procguard/adapters"
+    files = {
+        "replicas": sorted((package / "transformers").rglob("*.py")),
+        "one world": [package / "torch/one_world/transformers.py"],
+    }
+    return {mode: Adapter(each.read_text(encoding="utf-8") for each in own) for mode, own in files.items()}
 
 
 def declared_range() -> SpecifierSet:
@@ -82,10 +86,11 @@ def main() -> int:
             version: Release(partial(read_module, stack.enter_context(zipfile.ZipFile(path))))
             for version, path in zip(versions, paths, strict=True)
         }
-        found = problems(adapter(), releases)
-    for version, lines in found.items():
-        print(f"Transformers {version}: {'; '.join(lines) or 'ok'}")
-    return int(any(found.values()))
+        found = {mode: problems(adapter, releases) for mode, adapter in adapters().items()}
+    for mode, by_version in found.items():
+        for version, lines in by_version.items():
+            print(f"Transformers {version}, {mode}: {'; '.join(lines) or 'ok'}")
+    return int(any(lines for by_version in found.values() for lines in by_version.values()))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 import sys
+from functools import partial
 
 import pytest
 
@@ -10,6 +12,9 @@ pytest.importorskip("accelerate")
 pytest.importorskip("lightning")
 pytest.importorskip("transformers")
 
+import lightning
+import numpy as np
+import torch
 from accelerate.state import AcceleratorState, GradientState
 
 from procguard.snapshots.directory import CheckpointDirectory
@@ -68,3 +73,42 @@ def test_hooks_that_only_look_at_a_transient_nan_do_not_let_it_reach_the_weights
     expected = result_of(script, habits.Usual, None)
     expected["forward passes"] += 1
     assert result_of(script, TransientNan, tmp_path) == expected
+
+
+def test_checkpoint_hooks_and_state_dicts_with_side_effects_change_nothing_under_auto_prepare(tmp_path):
+    """This script writes no checkpoint of its own, so only snapshots can call these methods."""
+    calls = []
+
+    class Exports(lightning.Callback):
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            calls.append("export")
+
+    class Draws(lightning.Callback):
+        def state_dict(self):
+            return {"id": random.random()}
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            calls.append("save")
+            checkpoint["id"] = torch.rand(()), np.random.rand(), random.random()
+            checkpoint["state_dict"].clear()
+            for state in checkpoint["optimizer_states"][0]["state"].values():
+                state["momentum_buffer"] = state["momentum_buffer"].half()
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            calls.append("load")
+
+    class Fails(Draws):
+        def state_dict(self):
+            raise NotImplementedError
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            raise OSError("no such directory")
+
+    class Noisy(habits.PythonAndNumpyNoise, habits.Dropout):
+        pass
+
+    script = partial(frameworks.with_lightning, callbacks=[Exports(), Fails(), Draws()])
+    expected = result_of(script, Noisy, None)
+    with auto_prepared(tmp_path):
+        assert result_of(script, Noisy, None) == expected
+    assert set(calls) == {"save"}

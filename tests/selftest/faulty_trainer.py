@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.setup import healed_parts
+from procguard.adapters.torch.replicas.setup import healed_parts
+from procguard.adapters.torch.state.model import ModelState
 from procguard.selftest import trainer
 
 if __name__ == "__main__":

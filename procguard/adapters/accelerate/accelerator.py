@@ -20,15 +20,15 @@ from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import Rates, TrainLoader
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingManager, prepare
-from procguard.adapters.torch.data.generator_order import generator_seed
-from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
-from procguard.adapters.torch.loop.guesses import schedule_counts_batches
-from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
-from procguard.adapters.torch.setup.options import SetupOptions
-from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from, staged
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
-from procguard.adapters.torch.wrappers.prepared import unknown_parameter_error
+from procguard.adapters.torch.replicas.data.generator_order import generator_seed
+from procguard.adapters.torch.replicas.gradients.kept_gradients import KeptGradients
+from procguard.adapters.torch.replicas.loop.guesses import schedule_counts_batches
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.setup.options import SetupOptions
+from procguard.adapters.torch.replicas.trainers.checkpoint_directory import is_complete, resume_from, staged
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import CheckpointWriter
+from procguard.adapters.torch.replicas.wrappers.prepared import unknown_parameter_error
 from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError

@@ -10,9 +10,9 @@ from typing import Any
 from accelerate.utils import send_to_device
 
 from procguard.adapters.torch import ElasticLoader
-from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
-from procguard.adapters.torch.loop.position import Counting
-from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.replicas.loop.guesses import may_be_epoch_counter
+from procguard.adapters.torch.replicas.loop.position import Counting
+from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.errors import UsageError
 
 Rates = tuple[list[Any], list[float]]

@@ -18,8 +18,8 @@ from procguard.adapters.lightning.ddp_batches import DDPBatches
 from procguard.adapters.lightning.strategy import ProcGuardStrategy
 from procguard.adapters.lightning.unsupported_options import reject_unsupported_options
 from procguard.adapters.torch import ElasticLoader
-from procguard.adapters.torch.data.indexed_source import with_sampling
-from procguard.adapters.torch.data.rank_batches import with_rank_batches
+from procguard.adapters.torch.replicas.data.indexed_source import with_sampling
+from procguard.adapters.torch.replicas.data.rank_batches import with_rank_batches
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 

@@ -21,7 +21,7 @@ from uuid import uuid4
 from lightning.pytorch.plugins import TorchCheckpointIO
 from torch.serialization import DEFAULT_PROTOCOL
 
-from procguard.adapters.torch.trainers.checkpoint_writer import exists_uncached
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import exists_uncached
 
 MANAGER_KEY = "procguard"
 """The checkpoint key under which ProcGuard stores the training progress."""

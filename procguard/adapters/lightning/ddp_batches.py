@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
-from procguard.adapters.torch.data.custom_order import WholeSteps
+from procguard.adapters.torch.replicas.data.custom_order import WholeSteps
 from procguard.errors import UsageError
 
 

@@ -29,7 +29,7 @@ from torch import Tensor
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
 from procguard.adapters.lightning.module_modes import load_modes, read_modes
 from procguard.adapters.lightning.shared_timers import Interval
-from procguard.client.healing.shards import local
+from procguard.arrays.dtensors import local
 
 LOGGER_STEP_KEY = "batches_that_stepped"
 OPTIMIZER_PROGRESS_KEY = "epoch_loop.automatic_optimization.optim_progress"

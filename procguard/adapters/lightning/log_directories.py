@@ -8,7 +8,7 @@ from typing import Any
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from procguard.adapters.lightning.internals import has_version, set_version
-from procguard.adapters.torch.trainers.event_files import remove_own_events
+from procguard.adapters.torch.replicas.trainers.event_files import remove_own_events
 
 
 class LogDirectories:

@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from procguard.adapters.lightning.internals import BaseStrategy
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole
-from procguard.adapters.torch.setup.builder import ReplicaBuilder
+from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder
 from procguard.errors import UsageError
 
 

@@ -34,18 +34,18 @@ from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.lightning.unsupported_options import reject_unsupported_options
 from procguard.adapters.torch import ElasticLoader, TrainingManager
-from procguard.adapters.torch.checkpointing.manager_state import ManagerState
-from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.whole_tensors import gather, is_sharded
-from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
-from procguard.adapters.torch.trainers.checkpoint_directory import resume
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
-from procguard.adapters.torch.trainers.evaluation import evaluation
-from procguard.adapters.torch.trainers.own_collectives import OwnCollectives
-from procguard.adapters.torch.wrappers.prepared import PreparedModel
+from procguard.adapters.torch.replicas.data.generator_order import generator_seed
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
+from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder, buffer_keys
+from procguard.adapters.torch.replicas.trainers.checkpoint_directory import resume
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
+from procguard.adapters.torch.replicas.trainers.evaluation import evaluation
+from procguard.adapters.torch.replicas.trainers.own_collectives import OwnCollectives
+from procguard.adapters.torch.replicas.wrappers.prepared import PreparedModel
+from procguard.adapters.torch.state.model import ModelState
 from procguard.client.membership.lone_membership import is_alone
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.client.writer_election import WriterElection

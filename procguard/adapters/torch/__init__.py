@@ -5,14 +5,10 @@ package, which you can also combine yourself. Requires the ``torch`` extra.
 
 Each directory imports only from those listed below it:
 
-- ``trainers``: what the Lightning, Transformers and Accelerate adapters share.
-- ``setup``: the options and the builder behind every front end.
-- ``wrappers``: the model and optimizers that ``prepare()`` returns.
-- ``manager``: ``TrainingManager``, which connects the rows below.
-- ``repeats``: gradient outliers and audits.
-- ``checkpointing``, then ``verification``: snapshots and resumes; detection of diverged replicas.
-- ``data``, ``gradients``: which samples a rank gets; how gradients are averaged and applied.
-- ``loop``: the position of the script's loop. ``loop/guesses`` holds every guess about what a script means.
+- ``one_world``: ``Checkpointer`` and ``--auto-prepare``, for jobs without replicas.
+- ``replicas``: ``prepare()`` and everything else that needs a ``Manager``.
+- ``checkpointing``: snapshots, checkpoints and resumes, for both kinds of job.
+- ``state``: what a job's state is.
 - ``model``, then ``groups``: inspection of models and optimizers; process groups.
 - ``internals``: all private PyTorch API, garbage collector searches and stack frames.
 """
@@ -24,18 +20,18 @@ from procguard.adapters.requirements import explain_missing
 with explain_missing(__name__, "'procguard[torch]'", torch="PyTorch"):
     import torch  # noqa: F401  # imported first, to give a clear error if it is missing
 
-from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
-from procguard.adapters.torch.data.elastic_loader import ElasticLoader
-from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
-from procguard.adapters.torch.data.micro_batches import MicroBatches
-from procguard.adapters.torch.data.sampler import DistributedSampler
-from procguard.adapters.torch.gradients.ddp import DistributedDataParallel
-from procguard.adapters.torch.gradients.optimizer import Optimizer
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
-from procguard.adapters.torch.manager.training_manager import TrainingManager
-from procguard.adapters.torch.setup.preparation import prepare
-from procguard.adapters.torch.wrappers.prepared import PreparedModel
+from procguard.adapters.torch.one_world.checkpointer import Checkpointer
+from procguard.adapters.torch.replicas.data.elastic_loader import ElasticLoader
+from procguard.adapters.torch.replicas.data.elastic_sampler import ElasticSampler
+from procguard.adapters.torch.replicas.data.micro_batches import MicroBatches
+from procguard.adapters.torch.replicas.data.sampler import DistributedSampler
+from procguard.adapters.torch.replicas.gradients.ddp import DistributedDataParallel
+from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
+from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
+from procguard.adapters.torch.replicas.setup.preparation import prepare
+from procguard.adapters.torch.replicas.wrappers.prepared import PreparedModel
 from procguard.client.manager import Manager, WorldSizeMode
 from procguard.client.ranks import job_rank
 

@@ -10,8 +10,8 @@ from typing import Any
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
-from procguard.adapters.torch.trainers.change_summary import summarize
-from procguard.adapters.torch.trainers.event_files import remove_own_events
+from procguard.adapters.torch.replicas.trainers.change_summary import summarize
+from procguard.adapters.torch.replicas.trainers.event_files import remove_own_events
 
 _log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from accelerate.utils import send_to_device
 
-from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.replicas.data.batch_schedule import BatchSchedule
 from procguard.adapters.transformers.sample_order import TorchrunOrder
 from procguard.client.healing.stream import encode
 from procguard.errors import UnsupportedState

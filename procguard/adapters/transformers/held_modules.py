@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch.model.parallelism import fsdp_modules
-from procguard.client.healing.shards import is_dtensor
+from procguard.adapters.torch.state.signatures import tensor_signature
 
 FILE = "procguard_modules_{rank}.pt"
 MAX_ITEMS = 1000
@@ -28,7 +28,7 @@ class HeldModules:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._initial = {name: _sums(tensors) for name, tensors in self._tensors().items()}
+        self._initial = {name: _digests(tensors) for name, tensors in self._tensors().items()}
         self._early: dict[str, dict[str, torch.Tensor]] | None = {}
         """The state that was loaded before ``on_train_begin``, in which a callback may create its module."""
 
@@ -36,7 +36,7 @@ class HeldModules:
         return {
             name: {key: tensor.detach() for key, tensor in tensors.items()}
             for name, tensors in self._tensors().items()
-            if _sums(tensors) != self._initial.get(name)
+            if _digests(tensors) != self._initial.get(name)
         }
 
     def load_state_dict(self, state: dict[str, dict[str, torch.Tensor]]) -> None:
@@ -108,7 +108,6 @@ class HeldModules:
                         yield f"{owner}.{attribute}" + ("" if item is held else f"[{key}]"), item
 
 
-def _sums(tensors: dict[str, torch.Tensor]) -> list[str]:
-    """Read the values: an update through ``.data`` leaves no other trace. As text, NaN equals NaN."""
-    local = (each.to_local() if is_dtensor(each) else each for each in tensors.values())
-    return [repr(each.detach().sum(dtype=torch.float64).item()) for each in local]
+def _digests(tensors: dict[str, torch.Tensor]) -> list[Any]:
+    """Read the values: an update through ``.data`` leaves no other trace."""
+    return list(map(tensor_signature, tensors.values()))

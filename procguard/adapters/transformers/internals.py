@@ -19,9 +19,9 @@ from transformers.trainer_utils import rotate_checkpoints
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import ElasticLoader, TrainingManager
-from procguard.adapters.torch.setup.builder import ReplicaBuilder
-from procguard.adapters.torch.trainers.checkpoint_directory import staged
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
+from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder
+from procguard.adapters.torch.replicas.trainers.checkpoint_directory import staged
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.late_commit import LateCommit

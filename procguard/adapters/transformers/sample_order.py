@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch.utils.data import RandomSampler, WeightedRandomSampler
 
-from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
-from procguard.adapters.torch.data.custom_order import CustomOrder, sampler_chain
-from procguard.adapters.torch.data.generator_order import EpochStarts
-from procguard.adapters.torch.data.global_batch import GlobalBatch
-from procguard.adapters.torch.data.indexed_source import split_batch_sampler, standard_shuffle
+from procguard.adapters.torch.replicas.data.batch_order import BatchOrder, BatchPosition
+from procguard.adapters.torch.replicas.data.custom_order import CustomOrder, sampler_chain
+from procguard.adapters.torch.replicas.data.generator_order import EpochStarts
+from procguard.adapters.torch.replicas.data.global_batch import GlobalBatch
+from procguard.adapters.torch.replicas.data.indexed_source import split_batch_sampler, standard_shuffle
 
 COMPARED_BATCHES = 256
 """How many batches ``repeats_batches`` inspects."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.replicas.loop.state import loop_of
 
 
 class JobTotals:

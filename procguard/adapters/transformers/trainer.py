@@ -20,15 +20,15 @@ import torch
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import MicroBatches, TrainingManager
-from procguard.adapters.torch.checkpointing.manager_state import ManagerState
-from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.loop.state import loop_of
-from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
-from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume, resume_from
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
-from procguard.adapters.torch.trainers.evaluation import evaluation
-from procguard.adapters.torch.trainers.own_collectives import OwnCollectives
-from procguard.adapters.torch.wrappers.prepared import PreparedModel
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
+from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder, buffer_keys
+from procguard.adapters.torch.replicas.trainers.checkpoint_directory import is_complete, resume, resume_from
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import CheckpointWriter
+from procguard.adapters.torch.replicas.trainers.evaluation import evaluation
+from procguard.adapters.torch.replicas.trainers.own_collectives import OwnCollectives
+from procguard.adapters.torch.replicas.wrappers.prepared import PreparedModel
+from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.transformers.callback_state import CallbackState, is_out_of_patience
 from procguard.adapters.transformers.epochs import DeferredEpochStop, Epochs
 from procguard.adapters.transformers.generations import Generations

@@ -13,18 +13,18 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from procguard.adapters.torch import ElasticSampler, TrainingManager
-from procguard.adapters.torch.data.batch_order import BatchOrder
-from procguard.adapters.torch.data.generator_order import DistributedOrder, EpochStarts
-from procguard.adapters.torch.data.global_batch import GlobalBatch
-from procguard.adapters.torch.data.indexed_source import (
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.model.seeding import SEED_MODULUS
+from procguard.adapters.torch.replicas.data.batch_order import BatchOrder
+from procguard.adapters.torch.replicas.data.generator_order import DistributedOrder, EpochStarts
+from procguard.adapters.torch.replicas.data.global_batch import GlobalBatch
+from procguard.adapters.torch.replicas.data.indexed_source import (
     split_batch_sampler,
     standard_shuffle,
     with_sampling,
 )
-from procguard.adapters.torch.data.rank_batches import with_rank_batches
-from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.model.seeding import SEED_MODULUS
-from procguard.adapters.torch.setup.builder import ReplicaBuilder
+from procguard.adapters.torch.replicas.data.rank_batches import with_rank_batches
+from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder
 from procguard.adapters.transformers.libraries import generates_samples, is_repeat_sampler
 from procguard.adapters.transformers.sample_order import Layout, TorchrunOrder, TrainerOrder
 from procguard.errors import UsageError

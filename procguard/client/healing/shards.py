@@ -1,4 +1,4 @@
-"""Helpers for DTensors, including their transfer to a replica that heals (loads a peer's state).
+"""Transfers DTensors to a replica that heals (loads a peer's state).
 
 Each rank sends its local shard and the layout; nothing is gathered. A device mesh holds process groups and
 cannot be serialized, so the receiver rebuilds each DTensor on its own equivalent mesh.
@@ -12,46 +12,16 @@ import sys
 from collections import Counter
 from typing import Any
 
+from procguard.arrays.dtensors import (
+    describe_sharding,
+    distributed_like,  # release 13b36b59 defined it here
+    dtensor_module,
+    is_dtensor,
+    local,
+)
 from procguard.errors import UsageError
 
 _MARKER = "procguard.shard"
-
-
-def _dtensor_module() -> Any:
-    return sys.modules.get(
-        "torch.distributed.tensor" if _has_public_dtensor_api() else "torch.distributed._tensor"
-    )
-
-
-def _has_public_dtensor_api() -> bool:
-    return hasattr(sys.modules.get("torch.distributed.tensor"), "DTensor")  # since PyTorch 2.5
-
-
-def is_dtensor(value: Any) -> bool:
-    return hasattr(value, "placements") and isinstance(value, getattr(_dtensor_module(), "DTensor", ()))
-
-
-def local(value: Any) -> Any:
-    """Return a view of a DTensor's local shard. Other values are returned unchanged."""
-    if not is_dtensor(value):
-        return value
-    with sys.modules["torch"].no_grad():
-        shard = value.to_local()
-    return shard.wait() if hasattr(shard, "wait") else shard  # an async collective may still be writing to it
-
-
-def distributed_like(example: Any, shard: Any) -> Any:
-    """If ``example`` is a DTensor, wrap ``shard`` in a DTensor with the same layout, without copying."""
-    if not is_dtensor(example):
-        return shard
-    return type(example)(shard, example._spec, requires_grad=False)  # from_local would undo CPU offloading
-
-
-def describe_sharding(tensor: Any) -> str:
-    """Describe a tensor's placements and mesh shape. The result is the same on all ranks."""
-    if not is_dtensor(tensor):
-        return "not sharded"
-    return f"{list(tensor.placements)} on a mesh of shape {list(tensor.device_mesh.shape)}"
 
 
 def pack(path: str, value: Any) -> Any:
@@ -123,7 +93,7 @@ class Unpacker:
                 else value
             )
         # Optimizer state is created lazily, so this rank may have no tensor at this path yet.
-        api, example = _dtensor_module(), self._dtensor_by_mesh.get(value["mesh"])
+        api, example = dtensor_module(), self._dtensor_by_mesh.get(value["mesh"])
         if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]

@@ -78,6 +78,6 @@ def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:
 
 
 def _device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
-    from procguard.client.healing.tensor_sums import device_sums  # imports torch
+    from procguard.arrays.device_sums import device_sums  # imports torch
 
     return device_sums(tensors, row_bytes)

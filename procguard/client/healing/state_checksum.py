@@ -3,39 +3,32 @@
 They detect faulty memory and replicas that have diverged. They are not cryptographic, so equal checksums must
 never decide that an array is not copied.
 
-Each value is hashed with its key path, so swapped values are detected. An array's memory is viewed as a
-matrix of 64-bit words with ``ROW_BYTES`` per row. Sums of these words (modulo 2**64) are hashed with the
-array's dtype and shape:
+Each value is hashed with its key path, so swapped values are detected. For an array, the sums of
+``procguard.arrays.sums`` are hashed with its dtype and shape:
 
 - The *plain* checksum takes the row and column sums. They detect any flipped bit and any two swapped words,
-  but are equal for many block masks and permutation matrices, and for float64 ``x`` and ``-x``. Earlier
-  releases know only this checksum.
-- The *weighted* checksum takes one sum per row, in which each word and its upper half have pseudorandom
-  weights. Whatever the change to a row, only one choice of weights in 2**33 would miss it. Without the upper
-  halves, changes to the highest bits, such as signs, would overflow and cancel.
+  but are equal for float64 ``x`` and ``-x``, for example. Earlier releases know only this checksum.
+- The *weighted* checksum also takes the weighted row sums.
 
 Only noncontiguous arrays are copied. GPU tensors are summed on the GPU, with the same result.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from hashlib import blake2b, shake_256
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
+from procguard.arrays import sums as array_sums
+from procguard.arrays.sums import ROW_BYTES, WEIGHTS, row_and_column_sums
 from procguard.client.healing.stream import DEPTH_MAX, encode_leaf
 
-ROW_BYTES = 4 << 10
-BLOCK_ROWS = 64
-"""Rows are summed in blocks of this size, which fit in the CPU cache."""
 SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
-HALF_BITS = 32
-WEIGHTS = shake_256(b"procguard state checksum").digest(2 * ROW_BYTES)
-"""Two rows of little-endian words: the weights of a row's words, and those of their upper halves."""
+# Release 13b36b59 defined this constant here.
+BLOCK_ROWS = array_sums.BLOCK_ROWS
 
 DeviceSums = Callable[..., Sequence[bytes]]
 """Computes ``row_and_column_sums`` for GPU tensors, given the tensors, ``ROW_BYTES`` and any ``weights``."""
@@ -121,28 +114,3 @@ def _leaves(value: Any, path: Path, name: str, excluded: Sequence[str]) -> Itera
         return
     for key, child in children:
         yield from _leaves(child, (*path, key), f"{name}{key}.", excluded)
-
-
-def row_and_column_sums(memory: memoryview, weights: bytes = b"") -> bytes:
-    """Return any weighted row sums, the row sums, the column sums and the bytes after the last whole row."""
-    rows, rest = divmod(len(memory), ROW_BYTES)
-    tail = bytes(memory[len(memory) - rest :])
-    if not rows:
-        return tail
-    numpy = sys.modules["numpy"]  # already imported if an array exists
-    words = numpy.frombuffer(memory, "<i8", rows * ROW_BYTES // 8).reshape(rows, -1)
-    of_rows, of_columns = numpy.empty(rows, "<i8"), numpy.zeros(words.shape[1], "<i8")
-    weighted = numpy.zeros(rows if weights else 0, "<i8")
-    halves = numpy.empty_like(words[:BLOCK_ROWS])
-    of_words, of_halves = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)
-    for start in range(0, rows, BLOCK_ROWS):
-        piece = words[start : start + BLOCK_ROWS]
-        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
-        of_columns += numpy.add.reduce(piece, axis=0)
-        if weights:
-            its_sums = weighted[start : start + BLOCK_ROWS]
-            its_sums += numpy.einsum("ij,j->i", piece, of_words)
-            its_sums += numpy.einsum(
-                "ij,j->i", numpy.right_shift(piece, HALF_BITS, out=halves[: len(piece)]), of_halves
-            )
-    return b"".join((weighted.tobytes(), of_rows.tobytes(), of_columns.tobytes(), tail))

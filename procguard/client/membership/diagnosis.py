@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import selectors
 import socket
-import sys
 import threading
 import time
 import traceback
@@ -78,7 +77,7 @@ def _drop_reachable(selector: selectors.BaseSelector, targets: dict[str, Any]) -
 
 def stack_of(thread_id: int | None) -> str:
     """Return the Python stack of a thread, by default of the main thread."""
-    frames = sys._current_frames()
+    frames = stacks.current_frames()
     frame = frames.get(thread_id or 0) or frames.get(threading.main_thread().ident or 0)
     stack = stacks.stack_of(stacks.walk(frame))[-STACK_FRAMES_MAX:]
     return clipped("".join(traceback.format_list([(*each, None) for each in stack]))[-TEXT_MAX:])

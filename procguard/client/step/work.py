@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from typing import Any
 
-from procguard.client.healing.shards import local
+from procguard.arrays.dtensors import local
 from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 

@@ -24,7 +24,7 @@ from accelerate.utils import ProjectConfiguration  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 from procguard.adapters.accelerate import Accelerator, seeding, set_seed  # noqa: E402
-from procguard.adapters.torch.loop.guesses import schedule_counts_batches  # noqa: E402
+from procguard.adapters.torch.replicas.loop.guesses import schedule_counts_batches  # noqa: E402
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]  # raised by Accelerate and torch
 

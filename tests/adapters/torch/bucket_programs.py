@@ -9,7 +9,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import ProcessGroupGloo, prepare
-from procguard.adapters.torch.gradients import ddp
+from procguard.adapters.torch.replicas.gradients import ddp
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import replica, weights, whole_mesh
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of

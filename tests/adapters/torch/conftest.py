@@ -25,7 +25,7 @@ def close_forkserver():
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(nextitem):
     """Close the forkserver after this directory's tests. Other tests inspect their child processes."""
-    if nextitem is None or nextitem.path.parent != Path(__file__).parent:
+    if nextitem is None or nextitem.path.parent not in (here := Path(__file__).parent, here / "replicas"):
         close_forkserver()
 
 

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import procguard
 from procguard.adapters.torch import prepare
-from procguard.adapters.torch.gradients import ddp
+from procguard.adapters.torch.replicas.gradients import ddp
 from tests.adapters.torch.programs import weights
 
 PACKAGE = os.path.dirname(procguard.__file__)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import gc
+import inspect
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,10 +21,12 @@ torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.nn.utils import prune  # noqa: E402
 
 from procguard.adapters.torch import internals  # noqa: E402
+from procguard.adapters.torch.internals import ddp, loaders  # noqa: E402
 
-PACKAGE = Path(internals.__file__).parent
+PACKAGE = Path(internals.__file__).parents[1]
 
 
 def private_names(source, own):
@@ -50,9 +53,59 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
             re.findall(r'(?:def |self\.|vars\(\w+\)\.setdefault\("|vars\(self\)\[")(_\w+)', path.read_text())
         )
     own -= {"_version", "_schedulers"}  # PyTorch has these too
-    found = {path.name: set(private_names(path.read_text(), own)) for path in PACKAGE.rglob("*.py")}
-    assert {"gc", "_getframe", "_version", "_pytree", "_schedulers"} <= found.pop("internals.py")
+    found = {
+        str(path.relative_to(PACKAGE)): set(private_names(path.read_text(), own))
+        for path in PACKAGE.rglob("*.py")
+    }
+    assert {"gc", "_getframe", "_version", "_pytree", "_schedulers"} <= found.pop("internals/__init__.py")
+    assert "_rebuild_buckets" in found.pop("internals/ddp.py")
+    assert "_get_iterator" in found.pop("internals/loaders.py")
+    # These hold the private names of their frameworks, which test_framework_internals checks.
+    del found["one_world/lightning.py"], found["one_world/transformers.py"]
     assert {name: names for name, names in found.items() if names} == {}
+
+
+def test_the_private_iterators_of_a_loader_have_the_members_that_their_subclasses_use():
+    source = inspect.getsource(torch.utils.data.dataloader)
+    tree = ast.parse(inspect.getsource(loaders))
+    used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    used |= {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)}
+    private = {name for name in used - {"_tracker", "_chosen_seed"} if re.match("_[A-Za-z]", name)}
+    assert len(private) > 8 and {name for name in private if not re.search(rf"\b{name}\b", source)} == set()
+
+
+def keep_gradients(state, bucket):
+    (future := torch.futures.Future()).set_result(bucket.buffer())
+    return future
+
+
+@pytest.mark.parametrize("is_static", [False, True])
+def test_rehearsed_backward_passes_sort_the_buckets_of_ddp(is_static):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.parallel.DistributedDataParallel(
+            nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), static_graph=is_static
+        )
+        model.register_comm_hook(state := object(), keep_gradients)
+        order = [list(model.parameters())[index] for index in (2, 0, 3, 1)]
+        assert ddp.has_reducer(model) and ddp.hook_states(model) == [state] and not ddp.has_trained(model)
+        for _ in range(1 + is_static):
+            assert not ddp.sort_buckets(model)
+            ddp.rehearse_backward(model, order)
+        assert ddp.sort_buckets(model) and ddp.has_trained(model)
+        assert list(map(id, ddp.bucket_order(model))) == list(map(id, order))
+    finally:
+        dist.destroy_process_group()
+
+
+def test_the_pruned_parameters_and_the_non_persistent_buffers_of_a_module():
+    prune.identity(layer := nn.Linear(1, 1), "bias")
+    layer.register_buffer("cache", torch.ones(1), persistent=False)
+    assert internals.pruned_names(layer) == ["bias"] and list(internals.non_persistent_buffers(layer)) == [
+        "cache"
+    ]
+    assert set(internals.own_parameters_of(layer)) == {"weight", "bias_orig"}
+    assert internals.children_of(nn.Sequential(layer)) == {"0": layer} and internals.custom_device_type()
 
 
 @pytest.mark.filterwarnings("ignore")  # raised while the compiler is imported

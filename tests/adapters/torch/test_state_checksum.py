@@ -12,14 +12,14 @@ from procguard.client.healing.stream import encode_leaf
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.client.healing.tensor_sums import device_sums  # noqa: E402
+from procguard.arrays.device_sums import device_sums  # noqa: E402
 
 
 @pytest.mark.parametrize("weights", [b"", WEIGHTS], ids=["plain", "weighted"])
 def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offsets(
     weights, monkeypatch
 ) -> None:
-    monkeypatch.setattr("procguard.client.healing.tensor_sums.WEIGHTED_BYTES_MAX", 7 * ROW_BYTES)
+    monkeypatch.setattr("procguard.arrays.device_sums.WEIGHTED_BYTES_MAX", 7 * ROW_BYTES)
     whole = torch.randn(70_001)
     tensors = [
         whole,

@@ -20,7 +20,7 @@ from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, SubsetRandomSampler
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
+from procguard.adapters.torch.replicas.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.sample_order import Layout, TorchrunOrder
 

@@ -40,8 +40,8 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
 from procguard.adapters.torch import ProcessGroupGloo
-from procguard.adapters.torch.setup import builder
-from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
+from procguard.adapters.torch.replicas.setup import builder
+from procguard.adapters.torch.replicas.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import dump_progress, load_progress

@@ -14,8 +14,8 @@ import torch
 from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.client.healing.shards import is_dtensor, local
+from procguard.adapters.torch.state.model import ModelState
+from procguard.arrays.dtensors import is_dtensor, local
 from procguard.client.healing.stream import DEPTH_MAX
 from procguard.errors import UnsupportedState
 from procguard.snapshots.format import Chunk, KeyPath

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
-from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.client.healing.shards import is_dtensor, local
+from procguard.adapters.torch.state.model import ModelState
+from procguard.arrays.dtensors import is_dtensor, local
 from procguard.errors import UsageError
 from procguard.snapshots.dcp_files import data_file
 from procguard.snapshots.directory import CheckpointDirectory, Parts

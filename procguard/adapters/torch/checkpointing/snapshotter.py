@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
-from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.resuming.claim import DirectoryClaim
@@ -43,6 +42,7 @@ from procguard.adapters.torch.checkpointing.saving.shutdown import FinalCheckpoi
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.state.model import ModelState
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory
@@ -136,7 +136,7 @@ class Snapshotter:
 
     def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks, memory, loader, pool = self._ranks, self._memory, self._loader, self._pool
-        loader.model.compare_optimizers(ranks)
+        loader.model.compare_optimizers(ranks.gather)
         self._claim.check()
         with ExitStack() as stack:
             mirrors = memory.held_mirrors(stack) if ranks.rank == memory.neighbors[0] else None

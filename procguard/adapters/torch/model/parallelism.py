@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.client.healing.shards import describe_sharding, is_dtensor, local
+from procguard.arrays.dtensors import describe_sharding, is_dtensor, local
 from procguard.errors import UsageError
 
 

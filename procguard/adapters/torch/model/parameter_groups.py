@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from procguard.client.healing.shards import local
+from procguard.arrays.dtensors import local
 
 
 def parameters_of(*optimizers: Any) -> list[torch.Tensor]:

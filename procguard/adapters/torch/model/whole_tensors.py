@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from procguard.adapters.torch.model.parallelism import fsdp_modules
-from procguard.client.healing.shards import is_dtensor
+from procguard.arrays.dtensors import is_dtensor
 
 
 def is_sharded(model: nn.Module) -> bool:

@@ -1,1 +1,17 @@
-"""The parts of a job's state."""
+"""What a job's state is: its parts, and how each is saved and restored. ``checkpointing`` stores them.
+
+``job`` composes the parts, for ``Checkpointer`` and for ``--auto-prepare`` alike. Start there.
+
+| Part | Module |
+|---|---|
+| Weights, and optimizer state by parameter | ``model``, with ``pruning`` and ``trainable`` |
+| Other optimizers; DeepSpeed and FSDP1 | ``optimizers``; ``engines`` |
+| The bucket order of DDP | ``ddp`` |
+| RNG state | ``rng`` |
+| Data position | ``data`` |
+| Objects that the script hands over by name | ``declared`` |
+| All other objects of the script | ``attributes``, with ``graph``, ``objects`` and ``signatures`` |
+
+``values`` is the value encoder, and ``object_values`` extends it for ``attributes``. ``migration`` reads the
+records of release 13b36b59. Nothing here depends on code that exists only for replicas.
+"""

@@ -8,9 +8,9 @@ from hashlib import blake2b
 import numpy as np
 import torch
 
-from procguard.client.healing.shards import local
-from procguard.client.healing.state_checksum import HALF_BITS, ROW_BYTES, SUM_BYTES, WEIGHTS
-from procguard.client.healing.tensor_sums import device_sums
+from procguard.arrays.device_sums import device_sums
+from procguard.arrays.dtensors import local
+from procguard.arrays.sums import HALF_BITS, ROW_BYTES, WEIGHTS, WORD_BYTES
 
 DIGEST_BYTES = 16
 BLOCK_ROWS = 128
@@ -21,7 +21,7 @@ _OF_WORDS, _OF_HALVES = np.frombuffer(WEIGHTS, "<i8").reshape(2, -1)
 def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     """Return a digest of the dtype, shape and local data of each dense tensor, whatever its device.
 
-    The data is reduced to the weighted row sums of ``state_checksum``, which no pattern in it can cancel.
+    The data is reduced to the weighted row sums of ``procguard.arrays.sums``, which no pattern can cancel.
     """
     data = [local(each).detach() for each in tensors]
     on_device = [each for each in data if not each.is_cpu]
@@ -51,7 +51,7 @@ def _device_sums(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     found = []
     for tensor, sums in zip(tensors, device_sums(tensors, ROW_BYTES, WEIGHTS), strict=True):
         rows, rest = divmod(tensor.nbytes, ROW_BYTES)
-        found.append(sums[: rows * SUM_BYTES] + sums[len(sums) - rest :])
+        found.append(sums[: rows * WORD_BYTES] + sums[len(sums) - rest :])
     return found
 
 

@@ -14,7 +14,7 @@ pytest.importorskip("torch")
 import torch
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.checkpointing.manager_checkpoints import _job_of
+from procguard.adapters.torch.replicas.manager.manager_checkpoints import _job_of
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.snapshots import keeper
@@ -63,7 +63,9 @@ def test_the_launcher_learns_the_directory_even_if_the_lighthouse_is_unreachable
 
     monkeypatch.setenv("PROCGUARD_DIRECTORY_REPORT", str(tmp_path / "report"))
     (tmp_path / "report").with_suffix(keeper.READY_SUFFIX).touch()  # the launcher has read the lease
-    monkeypatch.setattr("procguard.adapters.torch.manager.training_manager.TrainingManager._join", join)
+    monkeypatch.setattr(
+        "procguard.adapters.torch.replicas.manager.training_manager.TrainingManager._join", join
+    )
     monkeypatch.chdir(tmp_path)
     with closing(keeper.SnapshotKeeper()) as node, pytest.raises(UsageError, match="no lighthouse"):
         monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])

@@ -26,7 +26,7 @@ from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import disk_writes
 from procguard.adapters.torch.checkpointing.saving import background
 from procguard.adapters.torch.checkpointing.saving.copying import Copier
-from procguard.adapters.torch.checkpointing.user_values import TYPE_KEY, from_plain, to_plain
+from procguard.adapters.torch.state.values import TYPE_KEY, from_plain, to_plain
 from procguard.client.healing.stream import encode
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots import keeper

@@ -55,7 +55,7 @@ class FineTuning:
 
     def snapshot(self):
         """Return the slot with the snapshot of the current step, and its chunks of the model by key."""
-        newest = snapshots_in(self.checkpointer._snapshots._memory.slots)[0]
+        newest = snapshots_in(self.checkpointer._session._snapshots._memory.slots)[0]
         assert newest.step == self.checkpointer.step
         chunks = [each for each in newest.parts[0].chunks if each.key.startswith("model.")]
         return newest.by_rank[0], {each.key.removeprefix("model."): each for each in chunks}

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrowed_optimizer_state
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.state.model import ModelState
 from procguard.errors import UsageError
 from procguard.snapshots.format import Damaged
 from procguard.snapshots.storage.locations import Location

@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.capture import Capture, Capturer, Layout, ShardSpec, lay_out
-from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.mirroring import needs_mirror
-from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import bytes_of
 from procguard.adapters.torch.checkpointing.saving.final_gather import gather_if_all_arrive
 from procguard.adapters.torch.checkpointing.saving.replication import Digests, Gather, Replication
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.rng import generator_state
 from procguard.client.healing.device import QueuedWork, finish_writes
 from procguard.snapshots.directory import ReadChunk
 from procguard.snapshots.format import Chunk, Job, Part

@@ -12,9 +12,9 @@ from hashlib import blake2b
 from typing import Any
 
 from procguard.adapters.torch.checkpointing.capture import Capture
-from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.state.digests import DIGEST_BYTES, digests
-from procguard.client.healing.shards import is_dtensor
+from procguard.adapters.torch.state.model import ModelState
+from procguard.arrays.dtensors import is_dtensor
 from procguard.snapshots.format import KeyPath
 
 COMPARED_BYTES_MIN = 32 << 10

@@ -1,7 +1,0 @@
-"""Tracks the position of the script's training loop. Read ``position`` first."""
-
-from __future__ import annotations
-
-from procguard.aliases import reexport
-
-reexport(__name__, ("adapters.torch.loop.state", "adapters.torch.loop.turns"))  # this package was a module

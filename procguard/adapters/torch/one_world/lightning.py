@@ -1,0 +1,301 @@
+"""Follows the fit loop of a Lightning ``Trainer``, from either of its two packages."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any, TypedDict
+
+import torch
+
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
+from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
+from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
+from procguard.adapters.torch.one_world.trainer_session import (
+    TrainerSession,
+    named_by_class,
+    with_progress,
+    wrap,
+)
+from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
+from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.job import ScriptObjects
+from procguard.adapters.torch.state.object_values import decoded, encoded
+from procguard.adapters.torch.state.rng import generator_state, restore_generators
+from procguard.client.progress import report_progress
+from procguard.snapshots.state_keys import LOOP_PART
+from procguard.system.logs import once_per_console
+
+Method = Callable[..., Any]
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+def is_training(trainer: Any, *_: Any, **__: Any) -> bool:
+    """A ``ProcGuardStrategy`` saves its own training."""
+    own = getattr(sys.modules.get("procguard.adapters.lightning.strategy"), "ProcGuardStrategy", ())
+    return trainer.state.fn == "fit" and not trainer.fast_dev_run and not isinstance(trainer.strategy, own)
+
+
+def follow(run: Method, trainer: Any, training: Training | None, *args: Any, **kwargs: Any) -> Any:
+    """Call ``Trainer._run`` for ``fit``."""
+    manager = OneWorldManager(lambda: trainer.global_step, has_checkpoints=training is not None)
+    with offering(manager, trainer.strategy), ExitStack() as patches:
+        if training is not None:
+            _Loop(trainer, training, manager, patches)
+        return run(trainer, *args, **kwargs)
+
+
+def initialize(original: Method, trainer: Any, *args: Any, **arguments: Any) -> None:
+    """Call ``Trainer.__init__``, and keep the arguments that choose its devices for ``use_all_ranks``."""
+    arguments |= arguments_for_all_ranks(arguments, is_fitting=False)
+    original(trainer, *args, **arguments)
+    connector = trainer._accelerator_connector
+    names = inspect.signature(type(connector)).parameters
+    connector.procguard_arguments = {name: arguments[name] for name in names if name in arguments}
+
+
+def use_all_ranks(trainer: Any) -> None:
+    """Before ``fit``, choose the devices again if the Trainer would ignore the other ranks."""
+    connector = trainer._accelerator_connector
+    arguments = vars(connector).pop("procguard_arguments", None)
+    if arguments is not None and (replaced := arguments_for_all_ranks(arguments, is_fitting=True)):
+        trainer._accelerator_connector = type(connector)(**arguments | replaced)
+
+
+class LoopRecord(TypedDict):
+    progress: dict[str, Any]
+    """The counters of Lightning's own loops."""
+    should_stop: bool
+    loaders_created: tuple[int, Any]
+    """The epoch in which the script created its loaders, and the RNG state at that time."""
+    skipped: int
+    """The batches of this epoch that ``ckpt_path`` has left out."""
+    position: PositionRecord | None
+    """None once training has finished."""
+    ranks: int
+    sums: Any
+    """The sums of ``self.log(on_epoch=True)``."""
+    gradients: list[Any]
+
+
+class _Loop:
+    """The part of the job's state that is Lightning's position, and the wrappers that follow the loop."""
+
+    record_type = LoopRecord
+    _saved: LoopRecord
+
+    def __init__(
+        self, trainer: Any, training: Training, manager: OneWorldManager, patches: ExitStack
+    ) -> None:
+        self._manager = manager
+        self._trainer, self._training, self._patches = trainer, training, patches
+        self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._position = DataPosition(report_progress)
+        self._loaders_created: tuple[int, Any] = 0, None
+        self._skipped = self._total_batches = 0
+        self._sums: dict[str, Any] = {}
+        """The saved sums of ``self.log(on_epoch=True)``, until the module logs each name again."""
+        wrap(patches, self._fit, "setup_data", self._setup_data)
+        wrap(patches, trainer, "_run_stage", self._run_stage)
+
+    def _run_stage(self, original: Method) -> Any:
+        # Lightning's Tuner runs the same loops before this point, and those runs must not be saved.
+        patches = self._patches
+        wrap(patches, self._fit, "on_run_start", self._begin_training)
+        wrap(patches, self._fit, "on_advance_start", self._begin_epoch)
+        wrap(patches, self._epochs, "on_run_start", self._begin_batches)
+        wrap(patches, self._epochs, "advance", self._advance)
+        wrap(patches, self._epochs._results, "update_metrics", torch.compiler.disable(self._update_metrics))
+        wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
+        wrap(patches, self._epochs.val_loop, "_evaluation_step", with_progress)
+        wrap(patches, self._fit, "on_run_end", self._finish)
+        return original()
+
+    def _setup_data(self, original: Method) -> None:
+        if self._fit._combined_loader is not None and not self._fit._should_reload_train_dl:
+            original()
+            return
+        self._loaders_created = self._trainer.current_epoch, generator_state()
+        self._position.begin_epoch()
+        with self._position.fetching():
+            original()
+        self._position.keep_only(lambda tracker: not tracker.total or tracker.loader() in self._loaders)
+
+    @property
+    def _loaders(self) -> list[Any]:
+        return list(getattr(self._fit._combined_loader, "flattened", ()))
+
+    def _begin_training(self, original: Method) -> None:
+        original()
+        trainer = self._trainer
+        objects = ScriptObjects(
+            self._roots,
+            excluded=[*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers],
+            data=("datamodule",),
+            # A logger chooses a new directory after a restart, in which the best checkpoints would not be.
+            always=[(each, "dirpath") for each in trainer.checkpoint_callbacks],
+        )
+        self._session = TrainerSession(
+            self._training,
+            self._manager,
+            self._patches,
+            trainer.strategy.model,
+            trainer.optimizers,
+            objects=objects,
+            parts={LOOP_PART: self, "hooks": CheckpointHooks(trainer)},
+        )
+        self._total_batches = self._epochs.batch_progress.total.ready
+
+    def _roots(self) -> dict[str, Any]:
+        trainer = self._trainer
+        callbacks = [each for each in trainer.callbacks if each is not trainer.progress_bar_callback]
+        configs = enumerate(trainer.lr_scheduler_configs)
+        return {
+            "trainer.optimizers": trainer.optimizers,
+            "trainer": trainer,
+            "module": trainer.lightning_module,
+            "datamodule": trainer.datamodule,
+            "scaler": getattr(trainer.precision_plugin, "scaler", None),
+            "precision": trainer.precision_plugin,
+            "metrics": trainer._logger_connector,
+            **{f"scheduler {index}": config.scheduler for index, config in configs},
+            **named_by_class(callbacks),
+        }
+
+    def save(self) -> LoopRecord:
+        trainer, fetcher = self._trainer, self._fit._data_fetcher
+        batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
+        sums = {
+            name: {key: getattr(each, key) for key in each._defaults}
+            for name, each in self._epochs._results.items()
+            if each.is_tensor and each.meta.on_epoch and not each.has_reset
+        }
+        # With manual optimization, only the module knows whether its gradients are still needed.
+        is_manual = not trainer.lightning_module.automatic_optimization
+        return {
+            "progress": self._fit.state_dict() | {"state_dict": {}},
+            "should_stop": bool(trainer.should_stop),
+            "loaders_created": self._loaders_created,
+            "skipped": self._skipped,
+            "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
+            "ranks": trainer.world_size,
+            "sums": encoded(self._sums | sums),
+            "gradients": [each.grad for each in trainer.strategy.model.parameters()] if is_manual else [],
+        }
+
+    def load(self, saved: LoopRecord) -> list[str]:
+        trainer, self._saved = self._trainer, saved
+        self._fit.load_state_dict(saved["progress"])
+        loops = [self._fit, self._epochs]
+        # Lightning's own restart would guess which hooks had run. A snapshot is always between two batches.
+        for loop in [*loops, *(each for each in vars(self._epochs).values() if hasattr(each, "restarting"))]:
+            loop.on_iteration_done()
+        trainer.should_stop = saved["should_stop"]
+        for parameter, gradient in zip(trainer.strategy.model.parameters(), saved["gradients"], strict=False):
+            if gradient is not None and gradient.shape == parameter.shape:
+                parameter.grad = gradient.to(parameter.device, copy=True)
+        return []
+
+    def _begin_epoch(self, original: Method) -> None:
+        self._sums = {}
+        reloads = self._trainer.reload_dataloaders_every_n_epochs
+        if self._session.is_resuming and reloads and self._saved["loaders_created"][0]:
+            self._create_loaders_as_in(*self._saved["loaders_created"])
+        if self._session.is_resuming and self._saved["position"] is None:
+            with self._session.returning():  # a finished training continues with its next epoch
+                pass
+        with self._session.repeating_hooks():
+            original()
+
+    def _create_loaders_as_in(self, epoch: int, rng_state: dict[str, Any]) -> None:
+        progress = self._fit.epoch_progress.current
+        now, progress.processed, self._fit._combined_loader = progress.processed, epoch, None
+        restore_generators(rng_state, 0)
+        self._fit.setup_data()
+        progress.processed = now
+
+    def _begin_batches(self, original: Method, fetcher: Any) -> None:
+        if self._trainer.current_epoch > 0 and not (self._fit.is_resuming or self._epochs.restarting):
+            self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
+        with self._position.fetching():
+            original(fetcher)
+        self._skipped = self._epochs.batch_progress.current.ready
+        if self._session.is_resuming:
+            with self._session.returning():
+                self._return_to_position(fetcher)
+            self._total_batches = self._epochs.batch_progress.total.ready
+
+    def _return_to_position(self, fetcher: Any) -> None:
+        trainer, saved = self._trainer, self._saved
+        position, self._skipped, self._sums = saved["position"], saved["skipped"], decoded(saved["sums"])
+        assert position is not None
+        if saved["ranks"] != trainer.world_size:
+            _log.warning(
+                "The job had %d ranks before the resume, and now has %d, which changes its global batch",
+                saved["ranks"],
+                trainer.world_size,
+            )
+            batches = min(
+                position["batches"] * saved["ranks"] // trainer.world_size, self._fit.max_batches - 1
+            )
+            batches -= batches % trainer.accumulate_grad_batches
+            position, self._skipped = for_other_ranks(position, batches), 0
+            vars(current := self._epochs.batch_progress.current).update(dict.fromkeys(vars(current), batches))
+
+        def iterate() -> Iterator[Any]:
+            iter(fetcher)
+            return iter(lambda: next(getattr(fetcher, "iterator_wrapper", fetcher)), None)
+
+        self._position.return_to(position, self._loaders, iterate)
+        fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
+
+    def _advance(self, original: Method, fetcher: Any) -> None:
+        trainer, engine = self._trainer, self._trainer.strategy.model
+        if trainer.strategy.handles_gradient_accumulation and hasattr(engine, "micro_steps"):
+            is_accumulating = engine.micro_steps % engine.gradient_accumulation_steps()
+        else:
+            is_accumulating = self._epochs.batch_progress.current.ready % trainer.accumulate_grad_batches
+        # A loop that ``ckpt_path`` has restarted may still owe a validation.
+        if not (is_accumulating or self._epochs.restarting or fetcher.done):
+            self._end_step()
+        with ExitStack() as patches:
+            wrap(patches, fetcher, "_start_profiler", self._before_fetch)
+            wrap(patches, fetcher, "_stop_profiler", self._after_fetch)
+            self._listening = patches.enter_context(ExitStack())
+            original(fetcher)
+
+    def _before_fetch(self, original: Method) -> None:
+        original()
+        self._listening.enter_context(self._position.fetching())
+
+    def _after_fetch(self, original: Method) -> None:
+        self._listening.close()
+        original()
+
+    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if self._trainer.lightning_module.automatic_optimization:
+            self._session.update_began(self._trainer.global_step + 1)
+
+    def _end_step(self) -> None:
+        if (total := self._epochs.batch_progress.total.ready) != self._total_batches:
+            self._total_batches = total
+            self._session.step_ended(self._trainer.global_step)
+
+    def _update_metrics(self, original: Method, name: str, *args: Any, **kwargs: Any) -> None:
+        if (sums := self._sums.pop(name, None)) is not None:
+            vars(self._epochs._results[name]).update(sums)
+        original(name, *args, **kwargs)
+
+    def _finish(self, original: Method) -> None:
+        self._position.is_finished = True
+        if not self._session.is_resuming:
+            self._end_step()
+        self._session.close()
+        original()

@@ -1,0 +1,275 @@
+"""``Session``: resumes one ``JobState``, and saves it until training ends or is told to stop."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
+from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.checkpointing.settings import ScriptSettings
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.checkpointing.status import CheckpointStatus
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.state.job import JobState
+from procguard.client.progress import pause_progress, report_progress, set_hang_timeout
+from procguard.client.step.work import require_positive_timedelta
+from procguard.client.stop_signals import StopSignals
+from procguard.client.stop_timer import stop_timer
+from procguard.client.uncaught import install_exit_hook
+from procguard.env import TrainerSettings
+from procguard.errors import UsageError
+from procguard.exit_codes import STOPPED
+from procguard.snapshots.keeper import announce_directory
+from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
+from procguard.snapshots.schedule import OVERHEAD
+
+TIMEOUT = timedelta(minutes=10)
+
+_log = logging.getLogger(__name__)
+
+
+def checkpoint_options(arguments: dict[str, Any]) -> CheckpointOptions:
+    """Remove the checkpoint settings from ``arguments``. Call this first, so that errors are reported."""
+    install_exit_hook()
+    options = CheckpointOptions.pop_from(arguments)
+    if options is None:
+        raise UsageError("checkpoint_dir is None; pass a directory, or use procguard-run --checkpoint-dir")
+    announce_directory(options.checkpoint_dir)
+    return options
+
+
+class Session:
+    """The constructor loads the newest state, and is a collective call. ``finish_resume`` completes that.
+
+    Args:
+        earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
+        needs_every_rank, overhead: see ``Snapshotter``.
+        stop_signals, timeout: see ``Checkpointer``.
+
+    Attributes:
+        step: the number of completed steps, including those before a resume.
+    """
+
+    def __init__(
+        self,
+        options: CheckpointOptions,
+        state: JobState,
+        settings: ScriptSettings,
+        *,
+        earlier_steps: int = 0,
+        needs_every_rank: bool = False,
+        overhead: float = OVERHEAD,
+        stop_signals: Sequence[str | int] = STOP_SIGNALS,
+        timeout: timedelta = TIMEOUT,
+    ) -> None:
+        environment = TrainerSettings.read()
+        timeout = require_positive_timedelta("timeout", environment.timeout or timeout)
+        self._state, self._settings = state, settings
+        self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
+        self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
+        self._wants_stop = self._is_closed = False
+        self._resumed: Resumed | None = None
+        self._ranks = RankGroup(
+            *((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
+        )
+        self._snapshots = Snapshotter(
+            options,
+            self._ranks,
+            state.model,
+            lambda: {"progress": {"step": self.step}} | state.save(),
+            settings,
+            exits_on_restart=self._signals.handles(signal.SIGTERM),
+            may_diverge=True,
+            needs_every_rank=needs_every_rank,
+            overhead=overhead,
+        )
+        with pause_progress("resume"):
+            self._snapshots.resume(self._read, self._load)
+        self._updates = _Updates(state, self._snapshots, settings)
+        self._signals.install(lambda name: self.request_stop())
+        if not self._snapshots.outlives_process:
+            self._ctrl_c.install()
+        self._timer = stop_timer(environment.stop_at, self.request_stop)
+        atexit.register(self._at_exit)
+        set_hang_timeout(self, timeout.total_seconds())
+        if earlier_steps:
+            self._snapshots.announce_earlier_steps(earlier_steps)
+
+    # --- resuming -----------------------------------------------------------------------------------
+
+    @property
+    def is_resuming(self) -> bool:
+        """Whether a state was loaded, and ``finish_resume`` has not been called yet."""
+        return self._resumed is not None
+
+    def load_again(self) -> None:
+        """Undo whatever the script has changed since the load. Only reading it all again proves that."""
+        assert self._resumed is not None
+        with pause_progress("resume"):
+            self._load(
+                self._resumed._replace(state=self._snapshots.read_state(self._read, self._resumed.reader))
+            )
+
+    def finish_resume(self, *, has_replayed: bool = False) -> None:
+        self._resumed = None
+        self._snapshots.files.close()
+        self._state.finish_loading(has_replayed=has_replayed)
+
+    def _read(self, reader: Reader) -> dict[str, Any]:
+        try:
+            return self._state.read(reader.skeleton, partial(reader.read, model=self._state.model))
+        except UsageError as error:
+            raise self._snapshots.mismatch_error(str(error)) from None
+
+    def _load(self, resumed: Resumed) -> None:
+        self.step = resumed.reader.part.step
+        self._state.load(resumed.state, resumed.reader.skeleton, self.step)
+        self._resumed = resumed._replace(state={})
+
+    # --- each step ----------------------------------------------------------------------------------
+
+    def vote(self, step: int) -> None:
+        """Call on all ranks before the optimizer step that completes ``step``, if that is known.
+
+        The ranks' vote then overlaps with the update. At the end of the step, it would be a barrier.
+        """
+        if not self._snapshots.is_voting:
+            wants_stop = self._wants_stop or self._ctrl_c.is_pending
+            self._snapshots.vote(max(self.step + 1, step), wants_stop=wants_stop)
+
+    def end_step(self, step: int, *, copies_in_background: bool) -> None:
+        """Take a snapshot if one is due. See ``Checkpointer.end_step``. The count always advances."""
+        if self._is_closed:
+            raise UsageError("this Checkpointer is closed")
+        self._state.step_ended()
+        report_progress(self._earlier_steps + (step := max(self.step + 1, step)))
+        self._settings.report()
+        self._ctrl_c.step_ended()
+        self._updates.is_unsaved = False
+        self.vote(step)
+        self.step = step
+        is_stopping = self._snapshots.step_ended(step)
+        if not (copies_in_background and self._updates.are_visible):
+            self._snapshots.wait()
+        if not is_stopping:
+            return
+        if any(self._ranks.gather(self._wants_stop)):
+            self._snapshots.announce_stop()
+            self._close(has_failed=False)
+            raise SystemExit(STOPPED)
+        with pause_progress("checkpoint"):
+            self._ctrl_c.save_and_raise(
+                partial(self._snapshots.finish, step, has_failed=False, wait_for_ranks=True)
+            )
+
+    def wait(self) -> None:
+        self._snapshots.wait()
+
+    def request_stop(self) -> None:
+        self._wants_stop = True
+
+    def status(self) -> CheckpointStatus:
+        return self._snapshots.status()
+
+    # --- closing ------------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Write the final checkpoint. See ``Checkpointer.close``."""
+        error, updates = sys.exc_info()[1], self._updates  # a script may call this in a ``finally`` block
+        is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
+        updates.is_unsaved |= isinstance(error, Exception) and not updates.are_visible
+        if isinstance(error, Exception) and not (self._is_closed or updates.is_unsaved):
+            warn_of_unfinished_step(self.step)
+        self._close(has_failed=self._ctrl_c.is_urgent, is_complete=is_complete)
+        self._ctrl_c.raise_if_pending()
+
+    def close_after_error(self) -> None:
+        self._close(has_failed=True)
+        self._ctrl_c.raise_if_pending()
+
+    def _at_exit(self) -> None:
+        self._close(has_failed=hasattr(sys, "last_value"), waits=False)
+
+    def _close(self, *, has_failed: bool, waits: bool = True, is_complete: bool = False) -> None:
+        if self._is_closed or os.getpid() != self._pid:
+            return
+        self._is_closed, is_updating = True, self._updates.is_unsaved
+        set_hang_timeout(self, 0.0)
+        if not has_failed:
+            self._settings.report()
+        elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers
+            warn_of_unfinished_step(self.step)
+            has_failed = waits = False
+        if is_updating and not has_failed:
+            _log.warning("The last update is not saved; call end_step() before you leave the loop")
+        try:
+            if not (has_failed and self._ctrl_c.is_urgent):
+                with pause_progress("checkpoint"):
+                    step = None if is_updating else self.step
+                    self._snapshots.finish(
+                        step,
+                        has_failed=has_failed,
+                        wait_for_ranks=waits,
+                        is_complete=is_complete and step is not None,
+                    )
+        finally:
+            atexit.unregister(self._at_exit)
+            self._updates.close()
+            self._ctrl_c.close()
+            self._timer.cancel()
+            self._snapshots.close()
+            self._signals.close()
+
+
+class _Updates:
+    """Makes each optimizer step wait for the background copy of the last snapshot.
+
+    Attributes:
+        are_visible: False for an engine, which writes through ``.data`` and may skip ``optimizer.step``.
+        is_unsaved: whether the weights may have been updated since the last step ended.
+    """
+
+    def __init__(self, state: JobState, snapshots: Snapshotter, settings: ScriptSettings) -> None:
+        self._model, self._snapshots, self._settings = state.model.model, snapshots, settings
+        optimizers = (
+            []
+            if state.engine
+            else [each for each in state.optimizers if isinstance(each, torch.optim.Optimizer)]
+        )
+        self.are_visible, self.is_unsaved = bool(optimizers), False
+        self._trains_model = WeakKeyDictionary[Any, bool]()
+        self._hooks = [each.register_step_pre_hook(self._before_update) for each in optimizers]
+        self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _before_update(self, *_: Any) -> None:
+        self._snapshots.wait()
+        self._settings.report()
+        self.is_unsaved = True
+
+    def _before_any_update(self, optimizer: Any, *_: Any) -> None:
+        """Also wait in optimizers that were not passed, because the changes of a fused one are invisible."""
+        self.is_unsaved |= not self.are_visible
+        if optimizer not in self._trains_model:
+            own = set(map(id, self._model.parameters()))
+            self._trains_model[optimizer] = not own.isdisjoint(map(id, parameters_of(optimizer)))
+        if self._trains_model[optimizer]:
+            self._snapshots.wait()

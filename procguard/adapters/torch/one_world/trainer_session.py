@@ -1,0 +1,145 @@
+"""What the front ends for Transformers and Lightning share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.patching import replaced
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.settings import ScriptSettings
+from procguard.adapters.torch.model.optimizer_state import optimizers_in
+from procguard.adapters.torch.one_world.manager import OneWorldManager
+from procguard.adapters.torch.one_world.session import Session, checkpoint_options
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.job import JobState, Part, ScriptObjects
+from procguard.client.progress import report_progress
+from procguard.env import TrainerSettings
+from procguard.errors import UsageError
+from procguard.snapshots.schedule import OVERHEAD
+
+TRAINER_OVERHEAD = OVERHEAD / 2
+"""Following the loaders and the ranks' votes also take time, and the total must stay within 3%."""
+
+
+class TrainerSession:
+    """Saves one call of a framework's trainer, until ``patches`` closes.
+
+    The constructor loads the newest state. The framework then runs the hooks that begin the interrupted
+    epoch, inside ``repeating_hooks``, and returns to its data position, inside ``returning``.
+
+    Args:
+        parts: the loop's own position under the name ``"loop"``, and what the framework's checkpoints hold.
+    """
+
+    def __init__(
+        self,
+        training: Training,
+        manager: OneWorldManager,
+        patches: ExitStack,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        *,
+        objects: ScriptObjects,
+        parts: Mapping[str, Part],
+    ) -> None:
+        arguments = dict(training.options)
+        options = checkpoint_options(arguments)
+        if (ranks := TrainerSettings.read().group_world_size or 1) > 1 and not dist.is_initialized():
+            raise UsageError(
+                f"the job has {ranks} ranks, but the Trainer has not joined them, so each would train its "
+                "own model. Give the Trainer a distributed strategy, such as DDP, or start a single rank"
+            )
+        for module in filter(internals.is_fsdp_module, model.modules()):
+            module.reshard()  # an evaluation leaves gathered weights behind
+        self._training = training
+        self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
+        objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded])
+        state = JobState(model, self._optimizers, objects, parts={"registered": manager.registered, **parts})
+        settings = ScriptSettings()
+        settings.add_training(state.model.model, state.model.optimizer)
+        self._session = Session(
+            options,
+            state,
+            settings,
+            earlier_steps=training.earlier_steps,
+            needs_every_rank=True,
+            overhead=TRAINER_OVERHEAD,
+            **arguments,
+        )
+        patches.push(self._exit)
+        manager.attach(self._session)
+        training.steps = self._session.step
+
+    @property
+    def is_resuming(self) -> bool:
+        """Whether a state was loaded, and the loop has not yet returned to its position."""
+        return self._session.is_resuming
+
+    @contextmanager
+    def repeating_hooks(self) -> Iterator[None]:
+        """Run the hooks that began the resumed epoch, for their effects on what a snapshot does not hold."""
+        with ExitStack() as patches:
+            for optimizer in self._optimizers if self.is_resuming else ():
+                if hasattr(optimizer, "add_param_group"):  # the load has added the groups
+                    wrap(patches, optimizer, "add_param_group", lambda *_, **__: None)
+            yield
+
+    @contextmanager
+    def returning(self) -> Iterator[None]:
+        """Undo what the hooks have changed, and afterward what the replay of the data has changed."""
+        self._session.load_again()
+        with rng.preserved():
+            yield
+        self._session.finish_resume(has_replayed=True)
+
+    def update_began(self, step: int) -> None:
+        """Call on all ranks before the optimizer step that completes ``step``, if that is known."""
+        self._session.vote(step)
+
+    def step_ended(self, step: int) -> None:
+        """Call on all ranks between two steps. ``step`` is the framework's own count."""
+        self._training.steps = max(self._session.step + 1, step)
+        # A callback may change any state before the next update, such as that of other modules.
+        self._session.end_step(step, copies_in_background=False)
+
+    def close(self) -> None:
+        self._session.close()
+
+    def _exit(self, kind: type[BaseException] | None, *_: Any) -> None:
+        if kind is None:
+            self._session.close()
+        else:
+            self._session.close_after_error()
+
+
+def wrap(patches: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Until ``patches`` closes, call ``wrapper(original, ...)`` in place of a function of one object."""
+    original = getattr(owner, name)
+    replacement = partial(wrapper, original)
+    replacement.__wrapped__ = original  # type: ignore[attr-defined]
+    patches.enter_context(replaced(vars(owner), {name: replacement}))
+
+
+def with_progress(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Wraps an evaluation step, so that a long evaluation is not taken for a hang."""
+    report_progress()
+    return original(*args, **kwargs)
+
+
+def named_by_class(objects: Sequence[Any]) -> dict[str, Any]:
+    """Name callbacks so that a restarted script may add or remove others."""
+    named: dict[str, Any] = {}
+    for each in objects:
+        name = type(each).__name__
+        while name in named:
+            name += "'"
+        named[name] = each
+    return named

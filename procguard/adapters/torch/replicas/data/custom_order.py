@@ -1,0 +1,160 @@
+"""Lets a user's sampler define the order. Every rank draws the whole epoch, so that it can load any batch."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import RandomSampler
+
+from procguard.adapters.torch.model.seeding import derived_seed, seeded
+from procguard.adapters.torch.replicas.data.batch_order import EPOCH_CACHE_SIZE, BatchOrder, BatchPosition
+from procguard.errors import UsageError
+
+LAZY_LENGTH_THRESHOLD, LENGTH_MAX = 1 << 28, 1 << 32
+"""An epoch must fit in memory. Only a long ``RandomSampler`` with replacement is drawn lazily, in blocks."""
+LAZY_BLOCK_SIZE = 1 << 12
+
+
+class _Epoch(NamedTuple):
+    indices: Any
+    bounds: Any
+    """For a batch sampler, batch ``i`` is ``indices[bounds[i]:bounds[i + 1]]``. Otherwise None."""
+
+    def checksum(self) -> int:
+        return zlib.crc32(self.indices, 0 if self.bounds is None else zlib.crc32(self.bounds))
+
+
+class WholeSteps:
+    """Marks a batch sampler whose batches each count as ``batch_size`` samples, even if they are shorter."""
+
+    batch_size: int
+
+
+class RankShare:
+    """Marks a batch sampler that makes up for an inner one, which has divided the data among ``ranks``."""
+
+    ranks: int
+
+
+class CustomOrder:
+    """Gives random access to a sampler's output in any epoch. Pass ``batch_size=None`` for a batch sampler.
+
+    Attributes:
+        batch_size: for a batch sampler, the size of the largest batch in the first epoch.
+        size: the number of samples per epoch. For a batch sampler, this is ``len(sampler) * batch_size``.
+    """
+
+    def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
+        self.source, self._seed, self.yields_batches = sampler, seed, batch_size is None
+        self.name = type(sampler).__name__
+        if not isinstance(sampler, Sized):
+            raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
+        allowed = {1} | {each.ranks for each in sampler_chain(sampler) if isinstance(each, RankShare)}
+        for each in sampler_chain(sampler):
+            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) not in allowed:
+                raise UsageError(
+                    f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
+                    "itself; pass a sampler over the whole dataset"
+                )
+        self.length = len(sampler)
+        has_replacement = type(sampler) is RandomSampler and self.source.replacement
+        self._is_lazy = has_replacement and self.length > LAZY_LENGTH_THRESHOLD
+        if self._is_lazy and batch_size is not None:
+            self.batch_size, self.size, self.has_equal_batches = batch_size, self.length, True
+            self._checksum = zlib.crc32(repr(self.indices(0, 0, LAZY_BLOCK_SIZE)).encode())
+            return
+        if self.length > LENGTH_MAX:
+            raise UsageError(
+                f"{self.name} has {self.length:,} items per epoch, which every rank would hold in memory; "
+                "make the epochs shorter and loop over more of them"
+            )
+        first = self._draw(0)
+        self._epochs = {0: first}
+        self._checksum = first.checksum()
+        if self._draw(0).checksum() != self._checksum:
+            raise UsageError(
+                f"{self.name} yields a different order each time, so replicas cannot agree on it; derive "
+                "the order from set_epoch(epoch), a torch.Generator in the attribute 'generator', or the "
+                "global random number generators"
+            )
+        self.batch_size = batch_size or int(np.diff(first.bounds).max(initial=1))
+        if isinstance(sampler, WholeSteps):
+            self.batch_size = sampler.batch_size
+        self.size = self.length * (self.batch_size if self.yields_batches else 1)
+        self.has_equal_batches = isinstance(sampler, WholeSteps) or self.size == len(first.indices)
+
+    def __str__(self) -> str:
+        return f"{self.name} (first epoch {self._checksum:08x})"
+
+    def reseed(self, seed: int) -> None:
+        self._seed, self._epochs = seed, {}
+
+    def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        if not self.yields_batches:
+            return order.samples(place, self.indices)
+        epoch, batch = divmod(order.batch_index(place), self.length)
+        return self.indices(epoch, *self.drawn_epoch(epoch).bounds[batch : batch + 2])
+
+    def divide(self, shares: range, index: int, participants: int) -> Sequence[int] | None:
+        """Return replica ``index``'s part of a fixed global batch, or None to divide the shares evenly."""
+        return None
+
+    def items(self, epoch: int, seed: int) -> Iterable[Any]:
+        for each in sampler_chain(self.source):
+            if isinstance(getattr(each, "generator", None), torch.Generator):
+                if hasattr(each, "set_epoch"):  # TRL's reseeds its generator only the first time for an epoch
+                    each.set_epoch(epoch)
+                each.generator.manual_seed(seed)
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
+        items: Iterable[Any] = self.source
+        return items
+
+    def indices(self, epoch: int, first: int, end: int) -> list[int]:
+        if self._is_lazy:
+            end, size = min(end, self.length), len(self.source.data_source)
+            blocks = range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
+            generators = (np.random.RandomState([self._seed, epoch, block]) for block in blocks)
+            drawn = np.concatenate([each.randint(size, size=LAZY_BLOCK_SIZE) for each in generators])
+            return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
+        indices: list[int] = self.drawn_epoch(epoch).indices[first:end].tolist()
+        return indices
+
+    def drawn_epoch(self, epoch: int) -> _Epoch:
+        if epoch not in self._epochs:
+            if len(self._epochs) >= EPOCH_CACHE_SIZE:
+                del self._epochs[max(self._epochs, key=lambda kept: abs(kept - epoch))]
+            self._epochs[epoch] = self._draw(epoch)
+        return self._epochs[epoch]
+
+    def _draw(self, epoch: int) -> _Epoch:
+        seed = derived_seed(self._seed, epoch)
+        with seeded(seed):
+            items = self.items(epoch, seed)
+            try:
+                if self.yields_batches:
+                    batches = [list(batch) for batch in items]
+                    bounds = np.cumsum([0, *map(len, batches)], dtype=np.int64)
+                    drawn, length = _Epoch(np.fromiter(chain(*batches), np.int64), bounds), len(batches)
+                else:
+                    drawn = _Epoch(np.fromiter(items, np.int64), None)
+                    length = len(drawn.indices)
+            except (TypeError, ValueError) as error:
+                raise UsageError(f"{self.name} must yield integer indices: {error}") from error
+        if length != self.length:
+            raise UsageError(
+                f"{self.name} yields {length} items in epoch {epoch}, but its length was {self.length}; "
+                "make all epochs equally long"
+            )
+        return drawn
+
+
+def sampler_chain(sampler: Any) -> Iterator[Any]:
+    while sampler is not None:
+        yield sampler
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

@@ -1,0 +1,186 @@
+"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection
+from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, field
+from multiprocessing.reduction import ForkingPickler
+from typing import Any
+
+import torch
+from torch.multiprocessing.reductions import reduce_tensor
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch.replicas.data.shards import Block, Shards, ShardStream
+from procguard.adapters.torch.replicas.data.stream_plan import Cursor
+
+PARENT_POLL_S = 1.0
+Key = tuple[int, int]
+"""``(epoch, index into that epoch's shard order)``."""
+
+
+class ShardReaders:
+    """Each open shard is read by one worker process, or by this process if ``num_workers`` is 0."""
+
+    def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
+        self._shards, self._loader = shards, loader
+        self._open: dict[Key, _OpenShard] = {}
+        self._workers: dict[int, _WorkerProcess] = {}
+
+    def is_open_at(self, epoch: int, cursor: Cursor) -> bool:
+        shard = self._open.get((epoch, cursor.shard))
+        return shard is not None and (cursor.block in shard.blocks or cursor.block == shard.next_block)
+
+    def seek(self, epoch: int, cursor: Cursor) -> None:
+        """Start reading at a cursor, and release the blocks before it."""
+        key = epoch, cursor.shard
+        if key in self._open and not self.is_open_at(epoch, cursor):
+            self._close(key)
+        if key not in self._open:
+            self._open[key] = self._open_shard(epoch, cursor)
+        shard = self._open[key]
+        shard.blocks = {number: block for number, block in shard.blocks.items() if number >= cursor.block}
+        shard.request(cursor.block)
+
+    def read(self, epoch: int, cursor: Cursor, count: int) -> tuple[list[tuple[int, Any]], Cursor | None]:
+        """After ``seek``, return up to ``count`` indexed samples, and the new cursor or None at the end."""
+        shard, found = self._open[epoch, cursor.shard], list[tuple[int, Any]]()
+        while True:
+            block = shard.block(cursor.block, self._loader.timeout or None)
+            end = min(len(block.samples), cursor.offset + count - len(found))
+            found += zip(block.indices[cursor.offset : end], block.samples[cursor.offset : end], strict=True)
+            if end < len(block.samples):
+                return found, cursor._replace(offset=end)
+            if not block.state:
+                return found, None
+            cursor = Cursor(cursor.shard, cursor.block + 1, 0, block.state)
+
+    def keep_only(self, keys: Collection[Key]) -> None:
+        for key in self._open.keys() - keys:
+            self._close(key)
+
+    def reset(self) -> None:
+        self._open.clear()
+        for worker in self._workers.values():
+            worker.kill()
+        self._workers.clear()
+
+    def _open_shard(self, epoch: int, cursor: Cursor) -> _OpenShard:
+        loader, key, size = self._loader, (epoch, cursor.shard), self._shards.block_size
+        if not loader.num_workers:
+            stream = ShardStream(self._shards, *key, cursor.block, cursor.state)
+            return _OpenShard(lambda _: stream.read(size), cursor.block, prefetch_blocks=0, worker=None)
+        load = Counter(shard.worker for shard in self._open.values())
+        number = min(range(loader.num_workers), key=load.__getitem__)
+        if number not in self._workers:
+            context = loader.multiprocessing_context or multiprocessing.get_context()
+            arguments = self._shards, number, loader.worker_init_fn
+            self._workers[number] = _WorkerProcess(context, arguments)
+        worker = self._workers[number].executor
+        prefetch_blocks = -(-(loader.prefetch_factor or 1) * (loader.batch_size or 1) // size)
+
+        def request(block: int) -> Future[Block]:
+            return worker.submit(_read_in_worker, key, cursor if block == cursor.block else None)
+
+        return _OpenShard(request, cursor.block, prefetch_blocks, number)
+
+    def _close(self, key: Key) -> None:
+        if (number := self._open.pop(key).worker) is not None:
+            with suppress(BrokenExecutor):  # the next read reports the dead worker
+                self._workers[number].executor.submit(_close_in_worker, key)
+
+
+class _WorkerProcess:
+    """An executor with one daemon process. Any other would hang a ``multiprocessing`` trainer at exit."""
+
+    def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
+        started: list[Any] = []
+
+        def create(*args: Any, **kwargs: Any) -> Any:
+            started.append(context.Process(*args, **kwargs, daemon=True))
+            return started[-1]
+
+        daemonic = copy(context)
+        daemonic.Process = create
+        self._started = started
+        self.executor = ProcessPoolExecutor(1, daemonic, _start_worker, arguments)
+
+    def kill(self) -> None:
+        self.executor.shutdown(wait=False)
+        for process in self._started:
+            process.kill()
+
+
+@dataclass
+class _OpenShard:
+    fetch: Callable[[int], Block | Future[Block]]
+    next_block: int
+    prefetch_blocks: int
+    worker: int | None
+    blocks: dict[int, Block | Future[Block]] = field(default_factory=dict)
+
+    def request(self, number: int) -> None:
+        while self.next_block <= number + self.prefetch_blocks:
+            self.blocks[self.next_block] = self.fetch(self.next_block)
+            self.next_block += 1
+
+    def block(self, number: int, timeout_s: float | None) -> Block:
+        self.request(number)
+        block = self.blocks[number]
+        return block.result(timeout_s) if isinstance(block, Future) else block
+
+
+class _Worker:
+    shards: Shards
+    streams: dict[Key, ShardStream]
+    initialize: Callable[[], None] | None = None
+
+
+_worker = _Worker()
+
+
+def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], None] | None) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    torch.set_num_threads(1)
+    ForkingPickler.register(torch.Tensor, _reduce_tensor)
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+    _worker.shards, _worker.streams = shards, {}
+    if worker_init_fn is not None:  # called on the first read, so that the trainer sees its exceptions
+        _worker.initialize = lambda: worker_init_fn(number)
+
+
+def _exit_with_parent(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(PARENT_POLL_S)
+    os._exit(0)
+
+
+def _read_in_worker(key: Key, start: Cursor | None) -> Block:
+    initialize, _worker.initialize = _worker.initialize, None
+    if initialize is not None:
+        initialize()
+    if start is not None:
+        _worker.streams[key] = ShardStream(_worker.shards, *key, start.block, start.state)
+    return _worker.streams[key].read(_worker.shards.block_size)
+
+
+def _close_in_worker(key: Key) -> None:
+    _worker.streams.pop(key, None)
+
+
+def _reduce_tensor(tensor: torch.Tensor) -> Any:
+    """Pickle a tensor by value. By default, torch uses shared memory and a file descriptor per tensor."""
+    try:
+        return torch.from_numpy, (tensor.numpy().copy(),)
+    except (TypeError, RuntimeError):  # NumPy lacks this dtype or layout
+        return reduce_tensor(tensor)

@@ -1,0 +1,308 @@
+"""Reads an ``IterableDataset`` by a ``stream_plan``. The read position advances only when a step commits."""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+from contextlib import nullcontext
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.seeding import derived_seed, seeded
+from procguard.adapters.torch.replicas.data.batch_order import BatchPosition
+from procguard.adapters.torch.replicas.data.batch_schedule import BatchSchedule, batch_order
+from procguard.adapters.torch.replicas.data.job_values import job_maximum
+from procguard.adapters.torch.replicas.data.shard_readers import Key, ShardReaders
+from procguard.adapters.torch.replicas.data.shards import Shards
+from procguard.adapters.torch.replicas.data.stream_plan import Cursor, Position, Report, StepPlan
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.client.progress import slow_work
+from procguard.errors import ProcGuardError, UsageError
+
+SHARD_STRIDE = 10**9
+"""In error reports, a sample's ID is ``shard * SHARD_STRIDE + position in the shard``."""
+
+_log = logging.getLogger(__name__)
+
+
+class StreamSchedule(BatchSchedule):
+    _committed: tuple[int | None, Position] = (0, Position())
+    """The next step's number and starting position. A manual reset stores None, which matches any step."""
+    _pending: tuple[int, Position] | None = None
+
+    def committed(self) -> tuple[int | None, Position]:
+        if self._pending is not None and self._pending[0] == self.manager.state_dict()["step"]:
+            self._committed = self._pending
+        return self._committed
+
+    def propose(self, position: Position) -> None:
+        """Stage a position that takes effect only if the current step commits."""
+        self._pending = self.manager.current_step() + 1, position
+
+    def restore(self, step: int | None, position: Position) -> None:
+        self._committed, self._pending = (step, position), None
+
+    @property
+    def epoch(self) -> int:
+        return self.committed()[1].epoch
+
+    @property
+    def step_ends_epoch(self) -> bool:
+        return self._pending is not None and self._pending[1].epoch > self._committed[1].epoch
+
+    @property
+    def samples_per_epoch(self) -> int | None:
+        return None
+
+    def _enter_step(self) -> None:
+        self.manager.finish_healing()  # the position must be current before any sample is read
+        self.restore(*self.committed())
+        super()._enter_step()
+
+
+class StreamSource:
+    """Reads and collates this rank's batches. See ``ElasticLoader`` for the arguments."""
+
+    def __init__(
+        self,
+        manager: Any,
+        loader: DataLoader[Any],
+        seed_collate_fn: bool,
+        *,
+        shuffle_buffer: int,
+        open_shards: int | None,
+        seed: int,
+        batches_per_step: int,
+        group_rank: int | None,
+        group_world_size: int | None,
+        global_batch_size: int | None,
+    ) -> None:
+        for name, value, least in (("shuffle_buffer", shuffle_buffer, 0), ("open_shards", open_shards, 1)):
+            if value is not None and (not isinstance(value, int) or value < least):
+                raise UsageError(f"{name} is {value!r}; use an integer of at least {least}")
+        if loader.batch_size is None and global_batch_size is not None:
+            raise UsageError("global_batch_size counts samples, so it requires the DataLoader's batch_size")
+        self._manager, self._loader = manager, loader
+        self._seed_collate_fn, self._open_shards = seed_collate_fn, open_shards
+        self._shards = Shards(loader.dataset, seed, shuffle_buffer)
+        self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
+        order = batch_order(
+            1, loader.batch_size or 1, batches_per_step, group_rank, group_world_size, False, seed
+        )
+        description = f", stream of {self._layout}, open_shards={open_shards}"
+        self.sampler = StreamSchedule(manager, order, global_batch_size, description)
+        self._placeholders = self._shards.probe()
+        """Dummy samples. The training loop expects a batch even in a step in which this rank has no data."""
+        self._readers = ShardReaders(self._shards, loader)
+        self._samples: dict[int, tuple[int, Any]] = {}
+        """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""
+        self._last_read_attempt = self._epoch = 0
+        loop_of(manager).register(manager, "stream", self)
+
+    def read(self, place: BatchPosition) -> Any:
+        """Return a batch of the current step. The first call in a step is a collective."""
+        step = self._manager.steps_begun()
+        if self._last_read_attempt != step:
+            self._last_read_attempt, self._samples = step, {}
+            self.begin_pass()
+            is_warmup = not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
+            if not is_warmup:
+                self._read_step_samples()
+        samples = [sample for _, sample in self._assigned(place)]
+        order = self.sampler.order
+        if len(samples) < order.batch_size:  # the step has failed, or this replica is not participating
+            spare = self._placeholders
+            samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
+        # Copy dict samples, because ``collate_fn`` may remove keys that a retry needs.
+        samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
+        seed = derived_seed(order.seed, 0, order.batch_index(place)) if self._seed_collate_fn else None
+        with nullcontext() if seed is None else seeded(seed):
+            batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
+        return internals.pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
+
+    def begin_pass(self) -> None:
+        """In a new epoch, restart non-persistent ``DataLoader`` workers so that they see dataset changes."""
+        restarts_workers = self._loader.num_workers and not self._loader.persistent_workers
+        if restarts_workers and self._epoch != self.sampler.epoch:
+            self._readers.reset()
+        self._epoch = self.sampler.epoch
+
+    def sample_ids(self, place: BatchPosition) -> list[int]:
+        return [identifier for identifier, _ in self._assigned(place)]
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the committed position as a JSON string, which any checkpoint format can store."""
+        step, (epoch, opened, cursors) = self.sampler.committed()
+        encoded = [[*cursor[:-1], base64.b64encode(cursor.state).decode()] for cursor in cursors]
+        state = {"layout": self._layout, "step": step, "epoch": epoch, "opened": opened, "cursors": encoded}
+        return {"stream": json.dumps(state)}
+
+    def load_state_dict(self, state_dict: dict[str, str]) -> None:
+        """Restore the result of ``state_dict``. An empty dict restarts the stream at the next step."""
+        if state_dict == {}:
+            _log.warning("The loader state has no stream position; the stream starts from its beginning")
+            self.sampler.restore(None, Position())
+            return
+        try:
+            state = json.loads(state_dict["stream"])
+            cursors = [Cursor(*each[:-1], base64.b64decode(each[-1])) for each in state["cursors"]]  # type: ignore[call-arg]
+            layout, step = state["layout"], state["step"]
+            position = Position(state["epoch"], state["opened"], tuple(cursors))
+        except (KeyError, TypeError, ValueError) as error:
+            raise UsageError(
+                f"not the state of a streaming loader: {error!r} in {state_dict!r:.200}"
+            ) from None
+        if layout != self._layout:
+            raise UsageError(
+                f"the saved position is for a stream with {layout}, but this one has {self._layout}; use the "
+                "same settings, or call loader.load_state_dict({}) to start the stream from its beginning"
+            )
+        self.sampler.restore(step, position)
+
+    def _assigned(self, place: BatchPosition) -> list[tuple[int, Any]]:
+        numbers = self._global_batch_indices(place) if self.sampler.contributes else ()
+        return [self._samples[number] for number in numbers if number in self._samples]
+
+    def _global_batch_indices(self, place: BatchPosition) -> range:
+        """Each rank's indices are contiguous, so that the rank reads from few shards."""
+        order, shares = self.sampler.order, self.sampler.step_shares
+        batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
+        return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
+
+    def _read_step_samples(self) -> None:
+        manager, order = self._manager, self.sampler.order
+        size = len(self.sampler.step_shares) * order.share_size
+        lanes = min(size, self._open_shards or size // order.batch_size)
+        plan = self._plan(lanes, size)
+        parts = range(order.batches_per_step)
+        places = [BatchPosition(share, part) for share in self.sampler.own_shares for part in parts]
+        local_indices = {number for place in places for number in self._global_batch_indices(place)}
+        used_shards: set[Key] = set()
+        empty_rounds = 0
+        while True:
+            try:
+                updates = {} if plan is None else self._read_round(plan, local_indices, used_shards)
+            except Exception as error:
+                self._readers.reset()
+                manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
+                # Take part in the collective before raising, or this replica's other ranks would hang.
+                exchange(manager, order.group_world_size, lanes, {})
+                raise
+            merged = exchange(manager, order.group_world_size, lanes, updates)
+            if merged is None:  # the step has failed
+                return
+            if plan is not None and merged.keys() != plan.reads.keys():
+                manager.report_error(ProcGuardError("the replicas disagree on the position of the stream"))
+                plan = None
+            if plan is not None:
+                cursors = plan.position.cursors
+                plan.advance({lane: _report(cursors[lane], update) for lane, update in merged.items()})
+            if not any(update.is_short for update in merged.values()):
+                break
+            empty_rounds = 0 if any(update.samples for update in merged.values()) else empty_rounds + 1
+            if empty_rounds > 2 * self._shards.count:
+                raise UsageError(f"{self._shards.name} had no samples in a whole epoch; make it restartable")
+        if plan is not None:
+            self.sampler.propose(plan.position)
+        self._readers.keep_only(used_shards)
+
+    def _plan(self, lanes: int, size: int) -> StepPlan | None:
+        """Plan the step's reads. Returns None if this replica has yet to get the position from a peer."""
+        step, position = self.sampler.committed()
+        current = self._manager.current_step()
+        if current != self._manager.state_dict()["step"]:
+            return None
+        if step not in (None, current):
+            error = UsageError(
+                f"the job is at step {current}, but the stream position is that of step {step}; save "
+                "loader.state_dict() with each checkpoint and restore it with loader.load_state_dict(). To "
+                "start the stream from its beginning, call loader.load_state_dict({})"
+            )
+            self._manager.report_error(UsageError(str(error)))
+            raise error
+        return StepPlan(position, self._shards.count, lanes, size)
+
+    def _read_round(
+        self, plan: StepPlan, local_indices: set[int], used_shards: set[Key]
+    ) -> dict[int, Update]:
+        """Read this rank's lanes, and return the positions of those whose first sample it consumes."""
+        epoch, _, cursors = plan.position
+        reads = {lane: numbers for lane, numbers in plan.reads.items() if local_indices.intersection(numbers)}
+        # A dataset may resume a shard by reading it again up to its position.
+        resumes = any(
+            cursors[lane].state and not self._readers.is_open_at(epoch, cursors[lane]) for lane in reads
+        )
+        with slow_work("resuming a shard") if resumes else nullcontext():
+            for lane in reads:
+                self._readers.seek(epoch, cursors[lane])
+                used_shards.add((epoch, cursors[lane].shard))
+            results = {lane: self._readers.read(epoch, cursors[lane], len(reads[lane])) for lane in reads}
+        updates = {}
+        for lane, numbers in reads.items():
+            before, (found, after) = cursors[lane], results[lane]
+            first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
+            for number, (index, sample) in zip(numbers, found, strict=False):
+                if number in local_indices:
+                    self._samples[number] = first + index, sample
+            if numbers[0] in local_indices:
+                end = after or before
+                state = end.state if end.block != before.block else b""
+                is_short = len(found) < len(numbers)
+                updates[lane] = Update(len(found), is_short, after is None, end.block, end.offset, state)
+        return updates
+
+
+def _report(before: Cursor, update: Update) -> Report:
+    after = Cursor(before.shard, update.block, update.offset, update.state or before.state)
+    return Report(update.samples, None if update.is_finished else after)
+
+
+class Update(NamedTuple):
+    samples: int
+    is_short: bool
+    """Whether the shard had fewer samples than requested."""
+    is_finished: bool
+    block: int
+    offset: int
+    state: bytes
+    """The last three fields of the lane's new ``Cursor``. ``state`` is empty if the block is unchanged."""
+
+
+def exchange(
+    manager: Any, ranks_per_replica: int, lanes: int, local_updates: dict[int, Update]
+) -> dict[int, Update] | None:
+    """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
+
+    Each rank fills in its own lanes and leaves zeros in the others, for a ``MAX`` all-reduce. The number and
+    sizes of the collectives do not depend on the read position, which a replica may not know yet.
+    """
+    rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
+    for lane, update in local_updates.items():
+        rows[lane] = [1, *map(int, update[:-1]), len(update.state)]
+    table = job_maximum(manager, ranks_per_replica, torch.tensor(rows, dtype=torch.int64).flatten())
+    if table is None:
+        return None
+    rows = table.view(lanes, -1).tolist()
+    states = b""
+    if any(row[-1] for row in rows):
+        padded = b"".join(
+            local_updates[lane].state if lane in local_updates else bytes(row[-1])
+            for lane, row in enumerate(rows)
+        )
+        merged = job_maximum(
+            manager, ranks_per_replica, torch.frombuffer(bytearray(padded), dtype=torch.uint8)
+        )
+        if merged is None:
+            return None
+        states = merged.numpy().tobytes()
+    updates, start = {}, 0
+    for lane, (is_present, count, is_short, is_finished, block, offset, length) in enumerate(rows):
+        if is_present:
+            state = states[start : start + length]
+            updates[lane] = Update(count, bool(is_short), bool(is_finished), block, offset, state)
+        start += length
+    return updates

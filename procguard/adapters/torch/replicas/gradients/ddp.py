@@ -1,0 +1,433 @@
+"""A fault-tolerant ``DistributedDataParallel`` that averages gradients across replicas during ``backward``.
+
+PyTorch's DDP with a communication hook would not work here. Its constructor needs a working process group. It
+also rebuilds its buckets after the first step, so a restarted replica would not match its peers. Here, the
+buckets depend only on the parameters, and all replicas reduce them in the same order.
+
+A peer's failure never raises inside autograd. Instead, the affected gradients are zeroed, and
+``should_commit`` returns False.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.model.parallelism import (
+    compute_device,
+    ddp_modules,
+    describe,
+    fsdp_units,
+    ranks_share_gradients,
+)
+from procguard.adapters.torch.replicas.gradients.arrivals import Arrivals
+from procguard.adapters.torch.replicas.gradients.averaged import AveragedParameters
+from procguard.adapters.torch.replicas.gradients.backward_end import NO_BACKWARD, after_backward
+from procguard.adapters.torch.replicas.gradients.bucket import Bucket, buckets_of, layout_of, pad
+from procguard.adapters.torch.replicas.gradients.launch_order import LaunchOrder
+from procguard.adapters.torch.replicas.gradients.local_pass import LocalPass
+from procguard.adapters.torch.replicas.gradients.nonfinite import FiniteCheck
+from procguard.adapters.torch.replicas.gradients.norms import GradientNorms
+from procguard.adapters.torch.replicas.gradients.reduction import Reduction, num_extras_needed
+from procguard.adapters.torch.replicas.gradients.running_statistics import RunningStatistics
+from procguard.adapters.torch.replicas.gradients.stale import StaleGradients
+from procguard.adapters.torch.replicas.loop.state import (
+    backward_must_start_step,
+    begin_step_after_backward,
+    begin_step_before_forward,
+    loop_of,
+)
+from procguard.aliases import keep_old_names
+from procguard.arrays.dtensors import is_dtensor, local
+from procguard.client.step.replica import Replica
+from procguard.errors import UsageError
+
+FIRST_BUCKET_MB = 1.0
+BUCKET_CAP_MB = 25.0
+"""PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
+TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
+"""``prepare``'s bucket count and minimum size. Keeps the last bucket, which overlaps with nothing, small."""
+MEBIBYTE = 1 << 20
+
+
+class WholeReplicaOptions(NamedTuple):
+    """Options for a replica whose ranks all train one model and run backward in lockstep.
+
+    Passing this enables three features: reordering buckets by gradient arrival, setting ``grad=None`` on
+    unused parameters, and excluding a replica with non-finite gradients from the average.
+    """
+
+    local_group: Any
+    """The process group for averaging within the replica. None if PyTorch's DDP or FSDP already does that."""
+    overlaps: bool = True
+    """Whether to overlap communication with the backward pass."""
+
+
+class DistributedDataParallel(internals.GraphSplittingModule):
+    """Averages gradients across replicas during ``backward``.
+
+    Rank i averages with rank i of every other replica. Gradients are not averaged within a replica, because
+    its ranks may hold different parts of a model. To average within the replica too, use ``prepare``. A
+    trainable parameter that a backward pass does not reach gets a zero gradient. ``Optimizer.step`` also
+    averages batch norm statistics; other buffers stay local and are copied only by healing.
+
+    Wrap the model with the same layers frozen on all replicas, including after a resume. You may freeze or
+    unfreeze layers later, if all replicas do so before the same step. To unfreeze a layer that was initially
+    frozen, create the Manager with ``use_async_quorum=False``, so that a healing replica learns of the change
+    before its backward pass. After adding parameters, wrap the model again.
+
+    Gradients are views of the communication buckets, so no second copy is kept.
+
+    Args:
+        manager: this rank's ``Manager``.
+        module: the model, on its device, with any other parallelism already applied.
+        bucket_cap_mb: bucket size in MiB.
+        whole_replica: set by ``prepare``.
+
+    Raises:
+        UsageError: the model has no trainable parameter, or a parameter is already wrapped.
+    """
+
+    def __init__(
+        self,
+        manager: Replica,
+        module: nn.Module,
+        bucket_cap_mb: float = BUCKET_CAP_MB,
+        *,
+        whole_replica: WholeReplicaOptions | None = None,
+    ) -> None:
+        super().__init__()
+        if not bucket_cap_mb > 0:
+            raise UsageError(f"bucket_cap_mb is {bucket_cap_mb!r}; use a size in MiB above 0")
+        self.module = module
+        self._manager = manager
+        self._spans_replica = whole_replica is not None
+        self._local_group: Any = whole_replica.local_group if whole_replica else None
+        self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
+        self._averaged = AveragedParameters(self, module)
+        loop_of(manager).device = compute_device(self._averaged.tensors[0])
+        self._layout: list[tuple[object, ...]] = []
+        self._buckets: list[Bucket] = []
+        self._bucket_slots: dict[int, tuple[int, int]] = {}
+        """Maps ``id(parameter)`` to ``(bucket index, index within the bucket)``."""
+        self._units = fsdp_units(module)
+        self._order = LaunchOrder() if self._spans_replica else None
+        self._reduction: Reduction | None = None
+        self._finished_reduction: Reduction | LocalPass | None = None
+        """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
+        self._backward_id = NO_BACKWARD
+        self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
+        self._stale = StaleGradients()
+        self._torch_wrappers = ddp_modules(module)
+        # An inner torch DDP overwrites the gradients at the end of the backward pass.
+        self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
+        self._ranks_verified = self._spans_replica
+        self._reduction_started_step = self._reduction_finished_step = 0  # as ``manager.steps_begun()``
+        self._gave_gradients_to_frozen = False
+        """A heal after the backward pass may unfreeze parameters, which then need the averaged gradients."""
+        self._is_synchronizing = True
+        self._statistics = RunningStatistics(module)
+        self._norms = GradientNorms()
+        self._finite: FiniteCheck | None = None
+        description = describe(module)
+        if getattr(manager, "on_nonfinite", "ignore") != "ignore":
+            self._finite = FiniteCheck(manager, self._norms, ranks_finish_together=self._spans_replica)
+            description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
+        weakref.finalize(self, manager.require_alike(description)).atexit = False
+        self._install_hooks()
+        if self._overlaps and not self._is_sharded:
+            self.split_graphs(self._bucket_bytes())
+        loop_of(manager).models.add(manager, self, self._norms)
+
+    def _install_hooks(self) -> None:
+        parameters, trained = self._averaged.including_frozen(), self._averaged.tensors
+        is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
+        self._is_sharded = any(map(is_dtensor, parameters))
+        is_plain = not (self._torch_wrappers or self._is_sharded)
+        self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
+        self._may_miss_backward = self._is_alone and self._overlaps
+        """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
+        self._overlaps &= not self._is_alone
+        self._arrivals, self._muted_accumulate = Arrivals(self._on_arrival), False
+        if self._may_miss_backward:  # a frozen parameter's hook costs nothing until it may be needed
+            parameters = [trained[0], trained[-1], *self._averaged.others(parameters)]
+        self._arrivals.hook(parameters)
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the wrapped module."""
+        # A forward call during backward is activation recomputation, so it must not abandon the reduction.
+        if not torch.compiler.is_compiling() and internals.current_backward() == NO_BACKWARD:
+            self._abandon_reduction()
+            if self.module.training and torch.is_grad_enabled() and not self._is_retired:
+                self._before_forward()
+        return self.module(*args, **kwargs)
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Accumulate gradients in a ``with`` block. The first ``backward`` after it averages the sum."""
+        before, self._is_synchronizing = self._is_synchronizing, False
+        try:
+            with ExitStack() as stack:
+                for wrapper in self._torch_wrappers:
+                    stack.enter_context(wrapper.no_sync())
+                yield
+        finally:
+            self._is_synchronizing = before
+
+    def reduce_gradients(self) -> None:
+        """Average the current gradients. Call this in a step that skips ``backward``.
+
+        Peers wait for this replica's gradients in every step. Gradients accumulated under ``no_sync`` are
+        included, and missing ones count as zeros.
+        """
+        if any(wrapper.process_group.size() > 1 for wrapper in self._torch_wrappers):
+            raise UsageError(
+                "reduce_gradients() cannot replace the backward pass of torch's DDP; call "
+                "(0 * loss).backward() instead, or pass the plain module to prepare()"
+            )
+        self._abandon_reduction()
+        self._finish()
+
+    def end_failed_step(self) -> None:
+        """Run the intra-replica collectives that a failed step skipped, so that other ranks do not hang."""
+        if self._local_group is None or self._manager.errored() is None or self.has_reduced():
+            return
+        if self._reduction_started_step != self._manager.steps_begun():
+            self._abandon_reduction()
+        elif self._reduction is None:
+            return  # the reduction was abandoned midway, so it is unknown which collectives remain
+        self._backward_id = NO_BACKWARD
+        self._finish()
+
+    def check_before_commit(self) -> None:
+        """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
+        self._finish_missed_backward()
+        finished = self._finished_reduction
+        if self._may_miss_backward and isinstance(finished, LocalPass) and finished.may_be_outdated():
+            self._finish_late()
+        self._run_deferred_checks()
+        if self._finite is not None:
+            self._finite.check_repair(self._averaged.tensors)
+        self._check_parameters()
+        self._check_ranks()
+
+    def on_commit(self) -> None:
+        """Apply the averaged batch norm statistics. Call this after a step has committed."""
+        if self.has_reduced():
+            self._statistics.apply()
+            if self._order is not None:
+                self._order.commit()
+                self._stale.on_commit(self._averaged.tensors)
+        if self._gave_gradients_to_frozen:
+            for parameter in self._averaged.tensors:
+                if not parameter.requires_grad:
+                    parameter.grad = None
+
+    def has_reduced(self) -> bool:
+        """Return whether this step's gradients have been averaged."""
+        return self._reduction_finished_step == self._manager.steps_begun()
+
+    def requires_grad_flags(self) -> bytes:
+        """Return which parameters are being trained, as one ``requires_grad`` flag per byte."""
+        return self._averaged.flags()
+
+    def set_requires_grad_flags(self, trained: bytes) -> None:
+        """Apply a peer's ``requires_grad`` flags, and clear the gradients of frozen parameters."""
+        self._averaged.set_flags(trained)
+
+    def averages(self, parameter: torch.Tensor) -> bool:
+        return id(parameter) in self._averaged.ids
+
+    @property
+    def _is_retired(self) -> bool:
+        """Whether the Manager has shut down. The module is then local again, and may be wrapped again."""
+        return getattr(self._manager, "is_shut_down", False)
+
+    def _before_forward(self) -> None:
+        begin_step_before_forward(self._manager)
+
+    def _is_accumulating(self) -> bool:
+        return not self._is_synchronizing
+
+    def _on_arrival(self, key: int) -> None:
+        if (parameter := self._averaged.find(key)) is not None and not self._is_retired:
+            self._record_muted()
+            self._on_gradient(parameter)
+
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        key = id(parameter)
+        self._muted_accumulate = self._is_accumulating()
+        if not self._muted_accumulate and self._backward_id != internals.current_backward():
+            if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
+                # ``forward`` normally abandons an earlier step's reduction, but not under ``torch.compile``.
+                self._abandon_reduction()
+            self._backward_id = internals.current_backward()
+            after_backward(self._backward_ended)
+        overlaps = self._overlaps and not self._muted_accumulate
+        if self._reduction is None:
+            if overlaps and not backward_must_start_step(self._manager):
+                self._reduction = self._new_reduction()
+            self._arrivals.select(self._averaged.ids, self._reduction.watched() if self._reduction else ())
+        if (reduction := self._reduction if overlaps else None) is not None:
+            reduction.use_current_stream(parameter)
+        self._record([key])
+        if reduction is not None and self._overlaps:
+            self._arrivals.deselect(reduction.ready(*self._bucket_slots[key]))
+        self._arrivals.mute(parameter)
+
+    def _record_muted(self) -> None:
+        if keys := self._arrivals.take():
+            self._record(keys)
+
+    def _record(self, keys: list[int]) -> None:
+        self._stale.on_gradients(keys)
+        if self._muted_accumulate:
+            return
+        self._arrived.update(keys)
+        reduction = self._reduction if self._overlaps else None
+        if reduction is not None and not reduction.record(map(self._bucket_slots.__getitem__, keys)):
+            self._overlaps = False
+            reduction.retry(
+                "a parameter received two gradients in one backward pass, as a shared layer does with "
+                "use_reentrant=True; later steps will average gradients after backward instead"
+            )
+
+    def _finish_missed_backward(self) -> None:
+        """Before an update, check the gradients of a backward pass that has reached no hook."""
+        if not self._may_miss_backward:
+            return
+        if self._manager.is_in_step():
+            is_due = not self.has_reduced()
+        else:
+            is_due = loop_of(self._manager).models.may_have_run_forward()
+        if is_due and any(each.grad is not None for each in self.module.parameters()):
+            self._finish_late()
+
+    def _finish_late(self) -> None:
+        if not (self._is_accumulating() or (self._manager.is_in_step() and self._manager.errored())):
+            self._may_miss_backward = False
+            self._arrivals.hook(self._averaged.including_frozen())
+            self._finish()
+            self._norms.clear()  # the script may have clipped or unscaled the gradients
+
+    def _on_discard(self) -> None:
+        if self._is_alone:
+            self._record_muted()
+            self._arrivals.hook(self._stale.mark(self._averaged.tensors))
+
+    def _new_reduction(self) -> Reduction:
+        self._run_deferred_checks()
+        self._prepare_buckets()
+        self._reduction_started_step = self._manager.steps_begun()
+        return Reduction(
+            self._manager, self._buckets, self._statistics, self._local_group, self._finite, self._order
+        )
+
+    def _run_deferred_checks(self) -> None:
+        finished, self._finished_reduction = self._finished_reduction, None
+        if finished is not None and finished.step == self._manager.steps_begun():
+            finished.sync_before_commit()
+
+    def _awaits_repair(self) -> bool:
+        if self._finite is None or not loop_of(self._manager).script_may_repair:
+            return False
+        self._finish_missed_backward()
+        self._run_deferred_checks()
+        awaits = self._finite.awaits_repair
+        return any(all_gather_values(awaits)) if self._is_sharded else awaits  # a NaN may be in one shard
+
+    def _check_parameters(self) -> None:
+        arrived, self._arrived = self._arrived, set()
+        if len(arrived) < len(self._averaged.ids) and not (self._may_miss_backward and arrived):
+            self._averaged.check_not_replaced(self.module)
+
+    def _check_ranks(self) -> None:
+        ranks = loop_of(self._manager).data_ranks
+        if ranks == 1 or self._ranks_verified:
+            return
+        shared = ranks_share_gradients(self.module, ranks, self._manager.errored() is not None)
+        self._ranks_verified = bool(shared)
+        if shared is False:
+            raise UsageError(
+                f"the loader splits the data across {ranks} ranks per replica, but DistributedDataParallel "
+                "only averages each rank with the same rank of other replicas; use "
+                "procguard.adapters.torch.prepare(). If the ranks hold different parts of one model, pass "
+                "group_rank=0 and group_world_size=1 to the loader"
+            )
+
+    def _prepare_buckets(self) -> None:
+        has_changed = self._averaged.update(self._manager)
+        layout = layout_of(self._averaged.tensors)
+        if has_changed or layout != self._layout:
+            self._layout = layout
+            loop_of(self._manager).device = compute_device(self._averaged.tensors[0])
+            self._buckets = self._new_buckets()
+            self._bucket_slots = {
+                id(parameter): (number, index)
+                for number, bucket in enumerate(self._buckets)
+                for index, parameter in enumerate(bucket.parameters)
+            }
+        for bucket in self._buckets:
+            bucket.begin()
+
+    def _bucket_bytes(self) -> float:
+        if not self._spans_replica:
+            return self._bucket_cap_bytes
+        total_bytes: int = sum(local(each).nbytes for each in self._averaged.tensors)
+        return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
+
+    def _new_buckets(self) -> list[Bucket]:
+        parameters = sorted(self._averaged.tensors, key=lambda each: self._units.get(id(each), -1))
+        ranks = 1 if self._local_group is None else self._local_group.size()
+        num_extras = num_extras_needed(self._finite, self._order, ranks)
+        buckets = buckets_of(
+            parameters, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_bytes(), self._spans_replica, num_extras
+        )
+        if self._spans_replica:
+            pad(buckets, ranks)
+        return buckets
+
+    def _abandon_reduction(self) -> None:
+        self._backward_id = NO_BACKWARD
+        reduction, self._reduction = self._reduction, None
+        self._record_muted()
+        if reduction is not None:
+            reduction.abort()
+
+    def _backward_ended(self) -> None:
+        # Each nested (reentrant) backward queues this callback, but it must run only once.
+        if self._backward_id != NO_BACKWARD:
+            self._backward_id = NO_BACKWARD
+            self._finish()
+
+    def _finish(self) -> None:
+        self._record_muted()
+        if backward_must_start_step(self._manager):
+            begin_step_after_backward(self._manager)
+        reduction: Reduction | LocalPass
+        if self._is_alone:
+            self._run_deferred_checks()
+            self._averaged.update(self._manager)
+            reduction = LocalPass(self._manager, self._averaged.tensors, self._statistics, self._finite)
+        else:
+            reduction, self._reduction = self._reduction or self._new_reduction(), None
+        if not self.has_reduced():
+            self._stale.drop()
+        reduction.finish()
+        # Tracking stale gradients relies on hooks, which PyTorch's DDP does not fire when it sets gradients.
+        if self._spans_replica and not (self._torch_wrappers or self._is_alone):
+            self._stale.mark(self._averaged.tensors)
+        self._finished_reduction = reduction
+        self._gave_gradients_to_frozen = reduction.is_non_participant
+        self._reduction_finished_step = self._manager.steps_begun()
+
+
+keep_old_names(__name__)

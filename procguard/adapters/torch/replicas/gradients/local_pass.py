@@ -1,0 +1,72 @@
+"""Checks the gradients of a job with one process, which has nothing to average and needs no buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import sub
+
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.replicas.gradients.nonfinite import FiniteCheck
+from procguard.adapters.torch.replicas.gradients.readback import Readback
+from procguard.adapters.torch.replicas.gradients.running_statistics import RunningStatistics
+from procguard.adapters.torch.replicas.loop.state import contribution_of
+from procguard.client.step.replica import Replica
+
+
+class LocalPass:
+    """Takes the place of a ``Reduction`` at the end of a backward pass."""
+
+    is_non_participant = False
+
+    def __init__(
+        self,
+        manager: Replica,
+        parameters: Sequence[torch.Tensor],
+        statistics: RunningStatistics,
+        check: FiniteCheck | None,
+    ) -> None:
+        self._manager, self._parameters = manager, parameters
+        self._statistics, self._check = statistics, check
+        self.step = manager.steps_begun()
+        self._readback: Readback | None = None
+        self._indices: Sequence[int] = ()
+        self._versions: list[int] = []
+
+    def finish(self) -> None:
+        check, contributes = self._check, bool(contribution_of(self._manager).weight)
+        if not contributes:  # the batch is a placeholder for one that was skipped
+            for parameter in self._parameters:
+                parameter.grad = None
+        self._indices, gradients = self._gradients()
+        self._versions = list(map(internals.version_of, gradients))
+        if check is None:
+            return
+        check.begin()
+        check.add(self._indices, gradients)
+        if check.exclusion_enabled:
+            self._statistics.gather(1.0, repair=True)
+        if results := check.results(len(self._parameters), contributes=contributes):
+            self._readback = Readback(results)
+        if not self._parameters[0].is_cuda:
+            self.sync_before_commit()
+
+    def sync_before_commit(self) -> None:
+        unread, self._readback = self._readback, None
+        if unread is not None and self._check is not None and self._check.on_read(unread.values()):
+            self._check.on_all_excluded()
+
+    def may_be_outdated(self) -> bool:
+        """Return whether only some gradients have changed since ``finish``. Clipping changes all of them."""
+        indices, gradients = self._gradients()
+        if indices != self._indices:
+            return True
+        versions = list(map(internals.version_of, gradients))
+        return versions != self._versions and len(set(map(sub, versions, self._versions))) > 1
+
+    def _gradients(self) -> tuple[Sequence[int], list[torch.Tensor]]:
+        gradients = [gradient for each in self._parameters if (gradient := each.grad) is not None]
+        if len(gradients) == len(self._parameters):
+            return range(len(gradients)), gradients
+        return [index for index, each in enumerate(self._parameters) if each.grad is not None], gradients

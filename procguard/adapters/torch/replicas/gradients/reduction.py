@@ -1,0 +1,316 @@
+"""Averages the gradients of one backward pass. All replicas send their buckets in the same order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch.replicas.gradients.bucket import Bucket
+from procguard.adapters.torch.replicas.gradients.launch_order import LaunchOrder
+from procguard.adapters.torch.replicas.gradients.nonfinite import LAST_CHECK_FINITE, FiniteCheck
+from procguard.adapters.torch.replicas.gradients.rank_exchange import RankExchange
+from procguard.adapters.torch.replicas.gradients.readback import Readback
+from procguard.adapters.torch.replicas.gradients.running_statistics import RunningStatistics
+from procguard.adapters.torch.replicas.loop.state import contribution_of
+from procguard.arrays.dtensors import local
+from procguard.client.step.replica import Replica
+from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
+
+POSITION, FLAGS = 0, 1
+"""Offsets into the *extras* at the end of each bucket, which are summed along with the gradients.
+
+``POSITION`` is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
+"""
+
+
+class Reduction:
+    """The all-reduce of one backward pass. ``local_group`` also sums the buckets within the replica."""
+
+    def __init__(
+        self,
+        manager: Replica,
+        buckets: list[Bucket],
+        statistics: RunningStatistics,
+        local_group: Any,
+        check: FiniteCheck | None,
+        order: LaunchOrder | None,
+    ) -> None:
+        self._manager = manager
+        self._buckets = buckets
+        self._local_group = local_group
+        self._rank: int = 0 if local_group is None else local_group.rank()
+        ranks = 1 if local_group is None else local_group.size()
+        device = local(buckets[0].parameters[0]).device
+        self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
+        self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
+        self._uncopied: list[list[int]] = [[] for _ in buckets]
+        self._watched = [bucket.last | bucket.large for bucket in buckets]
+        """Includes a missing gradient of each incomplete bucket, so none can become complete unnoticed."""
+        self._last_arrived: dict[int, int] = {}
+        self._first_indices = list(accumulate(map(len, self._missing), initial=0))
+        self._positions: dict[int, int] = {}
+        """Maps a bucket's index to the number of buckets that became ready before it."""
+        self._started = 0
+        self._works: list[Any] = []
+        self._stream: Any = None
+        self._has_failed = False
+        self.step = manager.steps_begun()
+        self.is_non_participant = False
+        """Whether this replica contributes no gradients, for example while it loads a peer's state."""
+        self._quorum_id = 0
+        self._order = order
+        self._scale = self._replica_weight() / ranks
+        learned = None if order is None else order.begin(self._quorum_id, len(buckets))
+        self._bucket_order = learned or list(range(len(buckets)))
+        self._measures_order = order is not None and learned is None and len(buckets) > 1
+        self._statistics = statistics
+        self._check = check
+        if check is not None:
+            check.begin()
+        self._waits_for_backward = check is not None and check.defers_allreduce
+        self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        """The GPU-to-host sync may reveal an error, so it can wait only if a barrier precedes each commit."""
+        self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
+        self._pending_readback: Readback | None = None
+        if not self._waits_for_backward:
+            self._reduce_statistics()
+
+    def watched(self) -> list[int]:
+        """Return the IDs of the parameters that need a call of ``ready``. Others can be recorded later."""
+        pairs = zip(self._buckets, self._watched, strict=True)
+        return [id(bucket.parameters[index]) for bucket, indices in pairs for index in indices]
+
+    def record(self, slots: Iterable[tuple[int, int]]) -> bool:
+        """Accept gradients, as ``(bucket, index)``. Return False if one of them has arrived before."""
+        for number, index in slots:
+            if index not in (missing := self._missing[number]):
+                return False
+            missing.remove(index)
+            self._uncopied[number].append(index)
+            self._last_arrived[number] = index
+        return True
+
+    def use_current_stream(self, parameter: torch.Tensor) -> None:
+        """Call before recording a gradient that may be on another stream, as those of FSDP are."""
+        if not parameter.is_cuda:
+            return
+        stream = torch.cuda.current_stream(parameter.device)
+        if self._stream is not None and self._stream != stream:
+            with torch.cuda.stream(self._stream):
+                for number in [number for number, indices in enumerate(self._uncopied) if indices]:
+                    self._copy_to_bucket(number)
+            stream.wait_stream(self._stream)
+        self._stream = stream
+
+    def ready(self, number: int, index: int) -> list[int]:
+        """Act on a recorded gradient. Returns the IDs of further parameters to watch."""
+        missing, watched = self._missing[number], self._watched[number]
+        if index in watched:
+            self._copy_to_bucket(number)
+        if self._exchange is not None:
+            self._exchange.poll()
+        while not self._waits_for_backward and self._started < len(self._bucket_order):
+            if self._missing[self._bucket_order[self._started]]:
+                break
+            self._start_next()
+        if not watched.isdisjoint(missing):
+            return []
+        watched |= missing  # the order has changed, so any of them may be the last
+        return [id(self._buckets[number].parameters[each]) for each in missing]
+
+    def finish(self) -> None:
+        """Reduce the remaining buckets, and make subsequent computation wait for all reductions."""
+        if not self._has_failed and any(bucket.was_overwritten() for bucket in self._buckets):
+            error = UsageError(
+                "another wrapper or hook, such as torch's DistributedDataParallel, overwrote gradients while "
+                "they were being averaged across replicas; apply that wrapper first and pass the result to "
+                "procguard.adapters.torch.prepare()"
+            )
+            self.fail(UsageError(str(error)))
+            raise error
+        for number, (bucket, missing) in enumerate(zip(self._buckets, self._missing, strict=True)):
+            bucket.last = {self._last_arrived.get(number, 0), *sorted(missing)[:1]}
+            if missing or self._uncopied[number]:
+                self.use_current_stream(bucket.parameters[0])
+                self._uncopied[number] += missing
+                missing.clear()
+                self._copy_to_bucket(number)
+        if self._waits_for_backward:
+            self._handle_nonfinite()
+            self._reduce_statistics()
+        while self._started < len(self._bucket_order):
+            self._start_next()
+        if self._exchange is not None:
+            self._exchange.finish()
+        while self._works:
+            self._works.pop(0).synchronize()
+        self._read_extras()
+        for bucket in self._buckets:
+            bucket.release_if_sharded()
+
+    def sync_before_commit(self) -> None:
+        """Complete the GPU-to-host sync if ``finish`` postponed it. This can still fail the step."""
+        unread, self._pending_readback = self._pending_readback, None
+        if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
+            self._apply_extras(unread.values(), is_late=True)
+
+    def abort(self) -> None:
+        error = RuntimeError("a backward pass was not finished")
+        for work in self._works:
+            work.give_up(error)
+        if self._started and self.step == self._manager.steps_begun():
+            self.fail(error)  # another backward pass would send the started buckets twice
+        for number in self._bucket_order[: self._started]:
+            if (bucket := self._buckets[number]).flat is not None:
+                bucket.discard_buffer(bucket.flat)
+
+    def fail(self, error: Exception) -> None:
+        self._has_failed = True
+        self._manager.report_error(without_frames(error))
+
+    def retry(self, reason: str) -> None:
+        """Discard the step so that it is retried, without marking this replica or its batch as faulty."""
+        self.fail(CollectiveError(reason, self._quorum_id))
+
+    def _replica_weight(self) -> float:
+        try:
+            self.is_non_participant = not self._manager.is_participating()
+            if hasattr(self._manager, "quorum_id"):
+                self._quorum_id = self._manager.quorum_id()
+            if self.is_non_participant and self._manager.batch_number() is not None:
+                raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
+            return contribution_of(self._manager).weight
+        except UsageError:
+            raise
+        except Exception as error:  # noqa: BLE001  # e.g. no quorum; should_commit raises the error again
+            self.fail(error)
+            return 1.0
+
+    def _copy_to_bucket(self, number: int) -> None:
+        bucket, indices, self._uncopied[number] = self._buckets[number], sorted(self._uncopied[number]), []
+        if not self._missing[number]:
+            self._positions.setdefault(number, len(self._positions))
+        gradients = bucket.gradients(indices)
+        if self._check is not None:
+            first = self._first_indices[number]
+            self._check.add([first + index for index in gradients], list(gradients.values()))
+        bucket.fill(indices, gradients, self._scale, include_frozen=self.is_non_participant)
+
+    def _results(self, check: FiniteCheck) -> dict[str, torch.Tensor]:
+        contributes = bool(self._scale) and not self.is_non_participant
+        return check.results(self._first_indices[-1], contributes=contributes)
+
+    def _handle_nonfinite(self) -> None:
+        if self._check is None:
+            return
+        if self._check.on_read({key: each.tolist() for key, each in self._results(self._check).items()}):
+            self._scale = 0.0
+            for bucket in self._buckets:
+                indices = range(len(bucket.parameters))
+                bucket.fill(indices, bucket.gradients(indices), 0.0)
+
+    def _reduce_statistics(self) -> None:
+        excludes = self._check is not None and self._check.exclusion_enabled
+        if (values := self._statistics.gather(self._scale, repair=excludes)) is not None:
+            if self._local_group is not None:
+                dist.all_reduce(values, group=self._local_group)
+            self._reduce(values)
+
+    def _start_next(self) -> None:
+        number = self._bucket_order[self._started]
+        self._started += 1
+        extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
+        if self._started == len(self._bucket_order):
+            if not (self._waits_for_backward or self._postpones_finite_check):
+                # Check for non-finite gradients now, because peers can commit once the last bucket is sent.
+                self._handle_nonfinite()
+            if self._check is not None and self._check.exclusion_enabled:
+                flags = self._check.flags(self._rank, is_checked=not self._postpones_finite_check)
+                extras |= {FLAGS + index: value for index, value in flags.items()}
+        bucket = self._buckets[number]
+        flat = bucket.tensor_to_reduce(extras)
+        average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))
+        if self._exchange is None:
+            average(flat)
+        else:
+            self._exchange.start(flat, average)
+
+    def _reduce(self, values: torch.Tensor, on_lost: Callable[[], None] | None = None) -> Any:
+        if self._has_failed:
+            return None
+        try:
+            work = self._manager.allreduce(values, "sum", on_lost=on_lost)
+        except UsageError:
+            raise
+        except Exception as error:  # noqa: BLE001  # report it instead of raising it into autograd
+            self.fail(error)
+            return None
+        self._works.append(work)
+        return work
+
+    def _read_extras(self) -> None:
+        check = self._check
+        results = self._results(check) if check is not None and self._postpones_finite_check else {}
+        if any(bucket.flat is None for bucket in self._buckets):
+            return  # a bucket's reduction was aborted, so the step has failed
+        wanted: dict[Hashable, torch.Tensor] = {}
+        contributed = not self.is_non_participant
+        for number, bucket in enumerate(self._buckets):
+            # In a warm-up step, every parameter looks unused, but the training loop still expects gradients.
+            if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
+                wanted["uses", number] = bucket.use_counts()
+        expects_exclusion = check is not None and check.expects_exclusion
+        is_urgent = bool(wanted) or not self._can_postpone_sync or expects_exclusion
+        if self._measures_order:
+            positions = [each.extras()[POSITION].real.float() for each in self._buckets]
+            wanted["positions"] = torch.stack(positions)
+        if check is not None and check.exclusion_enabled:
+            wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
+        if check is not None and self._postpones_finite_check and not results:
+            check.decide_exclusion(None)
+        wanted.update(results.items())
+        if wanted and is_urgent:
+            self._apply_extras(Readback(wanted).values(), is_late=False)
+        elif wanted:
+            self._pending_readback = Readback(wanted)
+
+    def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        if self._check is not None and "summaries" in extras:
+            self._check.on_read(extras)
+        if self._has_failed or self._manager.errored() is not None:
+            return  # the step has failed, so the extras were not reduced
+        if self._order is not None and "positions" in extras:
+            self._order.propose(self._quorum_id, extras["positions"])
+        correction = 1.0
+        if self._check is not None and "flags" in extras:
+            correction = self._check.rescale_factor(extras["flags"], self._rank, gradients_in_use=is_late)
+        if correction != 1:
+            self._statistics.rescale(correction)
+        for number, bucket in enumerate(self._buckets):
+            if correction != 1:
+                bucket.tensor_to_reduce({}).mul_(correction)
+            if ("uses", number) in extras:
+                bucket.drop_unused(extras["uses", number])
+
+
+def num_extras_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
+    if check is not None and check.exclusion_enabled:
+        return FLAGS + LAST_CHECK_FINITE + ranks
+    return 0 if order is None else FLAGS
+
+
+def _replace_memory(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
+    """Give a bucket new memory, allocated on the same CUDA stream as its old memory."""
+    if stream is None:
+        bucket.discard_buffer(flat)
+        return
+    current = torch.cuda.current_stream(stream.device)
+    stream.wait_stream(current)
+    with torch.cuda.stream(stream):
+        bucket.discard_buffer(flat)
+    current.wait_stream(stream)

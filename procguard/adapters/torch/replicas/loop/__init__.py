@@ -1,0 +1,9 @@
+"""Tracks the position of the script's training loop. Read ``position`` first."""
+
+from __future__ import annotations
+
+from procguard.aliases import reexport
+
+reexport(
+    __name__, ("adapters.torch.replicas.loop.state", "adapters.torch.replicas.loop.turns")
+)  # this package was a module

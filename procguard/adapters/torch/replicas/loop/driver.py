@@ -1,0 +1,207 @@
+"""Keeps a script's training loop at the job's position, on behalf of ``TrainingManager``."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Protocol
+
+from procguard.adapters.torch.replicas.loop.guesses import (
+    loop_start,
+    may_be_epoch_counter,
+    running_loop_lines,
+)
+from procguard.adapters.torch.replicas.loop.position import Counting, LoopStart
+from procguard.adapters.torch.replicas.loop.state import begin_step_for_batch, loop_of
+from procguard.client.step.train_state import TrainState
+from procguard.errors import UsageError
+from procguard.system.logs import once_per_console
+
+MAX_STEP_REPEATS = 1000
+"""``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
+BREAK_HINT = "To stop early, test a value that all replicas share, such as manager.average(loss)"
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class LoopState(Protocol):
+    """Hooks that roll back objects such as LR schedulers when a step is discarded instead of committed."""
+
+    def before_step(self) -> None: ...
+
+    def step_began(self) -> None: ...
+
+    def step_ended(self, *, committed: bool) -> None: ...
+
+    def undo(self) -> None: ...  # reverts uncommitted changes; called when training ends
+
+    def state_replaced(self) -> None: ...  # called by ``load_state_dict``
+
+
+class LoopDriver:
+    """Receives the Manager's events. It is created before the Manager joins the job."""
+
+    def __init__(self, manager: Any, read_state: Callable[[], TrainState]) -> None:
+        self._manager, self._read_state = manager, read_state
+        self._loop = loop_of(manager)
+        self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
+        self._has_reported_end, self._outer_loops = False, running_loop_lines()
+        self._peer_finished = threading.Condition()
+
+    def _committed_step(self) -> int:
+        return self._read_state().progress.step
+
+    # --- what the script calls ----------------------------------------------------------------------
+
+    def steps(self, count: int) -> Iterator[int]:
+        manager, repeats = self._manager, 0
+        self.on_counted_loop()
+        self._position.begin_steps()
+        while not self._has_reached(count):
+            repeats = repeats + 1 if manager.is_in_step() else 0
+            if repeats > MAX_STEP_REPEATS:
+                raise UsageError(
+                    f"step {manager.current_step()} has not ended after {MAX_STEP_REPEATS} iterations, so "
+                    "manager.steps() would repeat it indefinitely; call optimizer.step() in each iteration, "
+                    "and do any warm-up before the loop"
+                )
+            if not manager.is_in_step():
+                begin_step_for_batch(manager)
+            if (step := manager.current_step()) < count:  # healing may have advanced the step past count
+                self._position.begin_iteration()
+                try:
+                    yield step
+                finally:
+                    self._position.end_iteration()
+                self._loop.end_updates()
+        manager.verify_final_weights()
+
+    def on_counted_loop(self) -> None:
+        """A loop over ``steps()`` or ``loader.epochs()`` begins."""
+        if self._position.has_trained_outside_loop and self.can_restart:
+            self._guesses.on_later_loop()
+
+    def _has_reached(self, step: int) -> bool:
+        self._manager.exit_if_stopped()
+        return bool(self._manager.current_step() >= step or self._manager.loop_must_end())
+
+    @property
+    def ends_with_peer(self) -> bool:
+        return self._position.is_managed and self._position.peer_has_finished(self._committed_step())
+
+    @property
+    def can_restart(self) -> bool:
+        return bool(self._manager.has_peers or self._manager.has_checkpoints)
+
+    def must_end(self) -> bool:
+        self._manager.exit_if_stopped()
+        if self.ends_with_peer and not self._has_reported_end:
+            self._has_reported_end = True
+            _log.warning(
+                "Another replica has finished at step %d, so this one ends too. %s",
+                self._committed_step(),
+                BREAK_HINT,
+            )
+        return bool(self.ends_with_peer or self._manager.should_stop())
+
+    def may_have_counter(self, epoch: int) -> bool:
+        parts = self._manager.script_parts().values()
+        return epoch > 0 and may_be_epoch_counter([each.save() for each in parts], epoch)
+
+    def peer_has_finished(self, wait_s: float) -> bool:
+        with self._peer_finished:
+            return self._peer_finished.wait_for(
+                lambda: self._position.peer_has_finished(self._committed_step()), wait_s
+            )
+
+    def epochs_skipped(self, epoch: int) -> int | None:
+        """At the first pass, return how many epochs the script's loop has skipped, if its variable tells."""
+        state = self._read_state()
+        if (start := loop_start(self._outer_loops)) is None:
+            return None
+        if epoch == 0 and state.loop_start is None:
+            state.loop_start = start
+        return None if state.loop_start is None else start.epochs_skipped(LoopStart(*state.loop_start), epoch)
+
+    def skip_pass(self, epoch: int, requested: int | None) -> bool:
+        """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
+        manager, position, has_counter = self._manager, self._position, partial(self.may_have_counter, epoch)
+        if position.counting is Counting.UNKNOWN:
+            counting = Counting.FROM_JOB
+            skipped = None if position.uses_steps else self.epochs_skipped(epoch)
+            if not (position.uses_steps or 0 < epoch == skipped):
+                is_told = requested is not None
+                counting = self._guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0)
+            position.assume(counting, epoch)
+            if counting is Counting.FROM_ZERO and manager.resumed is not None:
+                manager.resumed.on_loop_restarted()
+            if counting is Counting.FROM_ZERO and epoch:
+                _log.warning(
+                    "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
+                    "skip them, write: for epoch in loader.epochs(n)",
+                    epoch,
+                    epoch,
+                )
+        elif position.counting is Counting.FROM_ZERO and requested is None and position.commits:
+            self._guesses.review(has_counter)
+        elif position.is_past_own_epoch(epoch) and self.can_restart:
+            self._guesses.on_second_pass()
+        skips = position.skip_pass(epoch, self._committed_step(), requested)
+        if skips and manager.resumed is not None:
+            manager.resumed.on_epoch_skipped()
+        elif skips and manager.steps_begun() and not manager.is_rehearsing():
+            # Code such as ``scheduler.step()`` also runs after an empty pass. The Manager undoes its changes
+            # only until the first step starts, and a peek starts one.
+            manager.distrust_state()
+        return skips
+
+    # --- the Manager's events -----------------------------------------------------------------------
+
+    def on_peer_finished(self, step: int) -> None:
+        """Runs on the failure-handling thread."""
+        with self._peer_finished:
+            self._position.on_peer_finished(step)
+            self._peer_finished.notify_all()
+        if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
+            self._manager.request_stop(reason="another replica has finished")
+
+    def before_step(self) -> None:
+        self._roll_back()
+        if self._manager.resumed is not None:
+            self._manager.resumed.restore()
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.before_step()
+
+    def before_commit(self) -> None:
+        self._manager.resumed = None
+        if self.ends_with_peer:
+            self._manager.abandon_step()
+
+    def on_step_ended(self, *, committed: bool) -> None:
+        if committed and self._position.on_commit():
+            self._guesses.on_irregular_passes()
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.step_ended(committed=committed)
+            is_first = committed and self._position.commits == 1
+            if is_first and self.can_restart and not (self._position.is_managed or self._position.has_looped):
+                self._guesses.on_commit_without_pass()
+        if committed and self._position.peer_has_finished(self._committed_step() - 1):
+            _log.warning(
+                "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "
+                "or manager.steps(n), because range(n) begins again after a restart. %s",
+                self._committed_step() - 1,
+                BREAK_HINT,
+            )
+
+    def on_training_ended(self) -> None:
+        """Called before the final checkpoint."""
+        self._roll_back()
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.undo()
+
+    def _roll_back(self) -> None:
+        if (step := self._loop.prepared_step()) is not None:
+            step.roll_back()

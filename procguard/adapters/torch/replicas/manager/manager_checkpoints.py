@@ -1,0 +1,248 @@
+"""Resumes a ``TrainingManager``'s state, and saves it as steps commit, as the job blocks, and at the end."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from typing import Any
+
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
+from procguard.adapters.torch.checkpointing.resume import report_rollback
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
+from procguard.client.membership.membership import Membership
+from procguard.client.options import ManagerOptions
+from procguard.client.progress import set_hang_timeout
+from procguard.env import TrainerSettings
+from procguard.snapshots.format import Job
+from procguard.snapshots.options import CheckpointOptions
+from procguard.snapshots.outlier_runs import OutlierRuns
+from procguard.transport.zmq.job_keys import SINGLE_NODE, is_job_key
+from procguard.wire.messages import Incarnation, LeaveReason
+
+LIGHTHOUSE_POLL_INTERVAL_S = 1.0
+BLOCKED_POLLS = 3
+"""A replica saves if it commits nothing for this many polls, while it lacks the lighthouse or a quorum."""
+
+_log = logging.getLogger(__name__)
+
+
+class ManagerCheckpoints:
+    """The constructor resumes from the newest intact state. It is a collective.
+
+    Attributes:
+        is_open: False after the final checkpoint.
+    """
+
+    def __init__(
+        self,
+        manager: Any,
+        membership: Membership,
+        joined: ManagerOptions,
+        options: CheckpointOptions,
+        state: ManagerState,
+        awaits_quorum: Callable[[], bool],
+    ) -> None:
+        self._manager, self._membership, self._awaits_quorum = manager, membership, awaits_quorum
+        self.state, self.is_open, self._pid = state, True, os.getpid()
+        self._can_save_live_state = self._is_writer = True
+        self._has_lost_peer = self._is_withholding = False
+        self._blocked_at = self._blocked_polls = 0
+        self._last_peers: set[Incarnation] = set()
+        """The members of the last quorum that had several, until a checkpoint has made up for their loss."""
+        self.ctrl_c, self._is_single_rank = CtrlC(), joined.group_world_size == 1
+        is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
+        state.add_settings(manager.settings)
+        with manager.pause_progress("resume"):
+            self.snapshots = Snapshotter(
+                options,
+                RankGroup(joined.group_rank, joined.group_world_size, membership.check_group),
+                state.model,
+                state.read,
+                manager.settings,
+                replica=joined.replica_id,
+                job=_job_of(joined) if manager.has_peers else None,
+                is_only_replica=is_only_replica,
+                exits_on_restart=manager.stops_on_sigterm,
+            )
+            self.snapshots.resume(state.read_saved, state.load)
+        self.outliers = OutlierRuns(self.snapshots.directory.storage)
+        self._unreported_step = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
+        """The step that this replica had reached. The first commit shows whether a peer still had it."""
+        if not self.snapshots.outlives_process:
+            self.ctrl_c.install()
+        atexit.register(self._at_exit)
+        if joined.progress_timeout is not None or not manager.has_peers:  # without peers, None is the default
+            set_hang_timeout(self, max(joined.timeout.total_seconds(), joined.progress_timeout_s))
+        if manager.has_peers:
+            manager.on_failure(self._on_peer_exit)
+            self._watch_lighthouse(was_unreachable=False)
+
+    def before_step(self) -> None:
+        self._manager.exit_if_stopped()
+        if not self._manager.steps_begun():
+            self.state.training_begins()
+            self._manager.settings.report()
+        is_interrupted = self.snapshots.step_ended(self.state.step)
+        if is_interrupted or (self._is_single_rank and self.ctrl_c.is_pending):
+            step = self.state.step if self._can_save_live_state else None
+            with self._manager.pause_progress("checkpoint"):
+                self.ctrl_c.save_and_raise(
+                    partial(self.snapshots.finish, step, has_failed=False, wait_for_ranks=True)
+                )
+
+    def before_heal(self) -> None:
+        self.snapshots.wait()
+        self._can_save_live_state = False  # until the next commit, because a heal may fail on some ranks
+
+    def before_commit(self) -> None:
+        if not self._manager.has_voted():
+            self.state.first_step_ended()
+            self.snapshots.files.close()
+
+    def on_step_ended(self, *, committed: bool, is_writer: bool, is_outvoted: bool = False) -> None:
+        if committed:
+            # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
+            # whole job must not find its state.
+            self._is_withholding = is_outvoted and not is_writer
+            self._can_save_live_state = not self._is_withholding
+            self._has_lost_peer, self._is_writer = False, is_writer
+            self.ctrl_c.step_ended()
+            if self._manager.has_peers and not self._membership.group_rank:
+                self._save_if_only_copy()
+            report_rollback(self._unreported_step, self.state.step - 1)
+            self._unreported_step = 0
+        wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
+        if committed and self._is_withholding:
+            self.snapshots.withhold(wants_stop=wants_stop)
+        else:
+            step = self.state.step if committed else None
+            self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
+        if self._manager.has_peers:
+            now = self.snapshots.status()
+            ages = now.snapshot_age_s, now.checkpoint_age_s
+            self._membership.status.write_checkpoint_info(
+                *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
+            )
+
+    def _save_if_only_copy(self) -> None:
+        """Request one checkpoint when a failure has left this replica alone with the state."""
+        if len(members := self._manager.members()) > 1:
+            self._last_peers = {each.incarnation for each in members}
+            return
+        # A peer that leaves gracefully writes its own checkpoint, and a slow one still has its state.
+        has_lost_peer = self._last_peers and any(
+            each.incarnation in self._last_peers
+            and (not each.left_in_good_order or each.cause.leave_reason is LeaveReason.FAILED)
+            for each in self._manager.failures()
+        )
+        if has_lost_peer or self._unreported_step:  # a restarted replica does not know its former peers
+            self._last_peers = set()
+            self.snapshots.request_checkpoint()
+
+    def discard_state(self) -> None:
+        """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
+        self._is_withholding, self._can_save_live_state = True, False
+        self.snapshots.discard()
+        self.snapshots.retract_checkpoint()
+
+    def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
+        """Write the final checkpoint, once."""
+        if not self.is_open:
+            return
+        self.is_open, step = False, self.state.step if self._can_save_live_state else None
+        atexit.unregister(self._at_exit)
+        set_hang_timeout(self, 0.0)
+        if not has_failed:
+            self._manager.settings.report()
+        elif self.ctrl_c.is_pending and step is not None and not self._has_provisional_updates:
+            # Ctrl-C may have ended the workers of the script's own loader.
+            has_failed = waits = False
+            warn_of_unfinished_step(step)
+        try:
+            if not (has_failed and self.ctrl_c.is_urgent):
+                with self._manager.pause_progress("checkpoint"):
+                    self.snapshots.finish(
+                        step,
+                        has_failed=has_failed,
+                        wait_for_ranks=waits,
+                        is_writer=self._is_writer,
+                        is_complete=is_complete and not self.ctrl_c.was_raised,
+                    )
+        finally:
+            self.ctrl_c.close()
+            self.snapshots.close()
+
+    @property
+    def _has_provisional_updates(self) -> bool:
+        return loop_of(self._manager).is_between_optimizer_steps()
+
+    def _at_exit(self) -> None:
+        if os.getpid() == self._pid:
+            self.finish(has_failed=hasattr(sys, "last_value"), waits=False)
+
+    def _on_peer_exit(self, notice: object) -> None:
+        self._has_lost_peer = True
+
+    def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
+        """Save as soon as the lighthouse is unreachable. Polls on another thread, as training may block."""
+        if self.is_open:
+            is_unreachable = self._membership.is_lighthouse_unreachable
+            if is_unreachable and not was_unreachable and self._is_writer:
+                self.snapshots.save_soon()
+            self._save_if_blocked(is_unreachable=is_unreachable)
+            self._membership.call_later(
+                LIGHTHOUSE_POLL_INTERVAL_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable)
+            )
+
+    def _save_if_blocked(self, *, is_unreachable: bool) -> None:
+        """Save on any replica that cannot train, because the usual writer may be the one that was lost."""
+        if (step := self.state.step) != self._blocked_at:
+            if self._blocked_polls >= BLOCKED_POLLS:
+                self.snapshots.set_blocked(False)
+            self._blocked_at, self._blocked_polls = step, 0
+        elif is_unreachable or (self._has_lost_peer and self._awaits_quorum()):
+            self._blocked_polls += 1
+            if self._blocked_polls == BLOCKED_POLLS:
+                why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
+                has_snapshots = self.snapshots.outlives_process and not self._is_withholding
+                action = "saving the newest snapshot" if has_snapshots else "there is no snapshot to save"
+                if not self._membership.group_rank:
+                    _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)
+                self.snapshots.set_blocked(True)
+
+
+def _job_of(options: ManagerOptions) -> Job:
+    settings = TrainerSettings.read()
+    if (
+        settings.lighthouse_file and settings.job_key
+    ):  # the lighthouse can move, so its address is no identity
+        return Job(f"job {options.job_id!r}", (settings.job_key,))
+    if options.keys and is_job_key(options.keys) and options.keys.name != SINGLE_NODE:  # started by hand
+        return Job(f"job {options.job_id!r}", (options.keys.name,))
+    places = _addresses(options.lighthouse.host)
+    if any(_is_loopback(each) for each in places):
+        places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}
+    name = f"job {options.job_id!r} of the lighthouse on port {options.lighthouse.port}"
+    return Job(name, tuple(sorted(places)))
+
+
+def _addresses(host: str) -> set[str]:
+    with suppress(OSError):
+        return {host, *(str(each[4][0]) for each in socket.getaddrinfo(host, None))}
+    return {host}
+
+
+def _is_loopback(address: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(address).is_loopback
+    return False

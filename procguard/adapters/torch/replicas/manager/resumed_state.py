@@ -1,0 +1,160 @@
+"""Undoes the side effects of code that a script runs again when it resumes from a checkpoint.
+
+A resumed script repeats its setup, such as weight initialization. After a mid-epoch checkpoint, it also
+repeats the code at the top of the epoch, such as a learning rate decay. The checkpoint already includes these
+effects, so they must not apply twice.
+
+Before the first step, this module restores the weights. It also reverts the changes that repeated code in the
+training loop made to the hyperparameters or to the script's additional state (see
+``Manager.register_state_dict_fn``). It does not reload the whole checkpoint, because the script's setup may
+have changed hyperparameters on purpose.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.replicas.verification.state_difference import format_keys
+from procguard.adapters.torch.state.digests import digests
+from procguard.adapters.torch.state.signatures import is_dense
+from procguard.arrays.dtensors import is_dtensor
+from procguard.client.healing.state_tree import transform
+from procguard.client.step.train_state import StateFns
+from procguard.system.logs import once_per_console
+
+_SCALARS = frozenset({type(None), bool, int, float, str})
+FINGERPRINT_NUMEL = 8
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class ResumedState:
+    """A snapshot of the state after a resume, to be restored before the first step.
+
+    Args:
+        get_registered_state: returns the save and load functions that the script has registered, by key.
+        reload_model: reloads the model from the checkpoint.
+        is_mid_epoch: whether the checkpoint was taken in the middle of an epoch.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        get_registered_state: Callable[[], Mapping[str, StateFns]],
+        reload_model: Callable[[], None],
+        *,
+        is_mid_epoch: bool,
+    ) -> None:
+        self._get_registered_state, self._reload_model = get_registered_state, reload_model
+        self._optimizers, self._is_mid_epoch = optimizers, is_mid_epoch
+        self._parameters = dict(model.named_parameters())
+        self._weights = self._digest_weights()
+        self._resumed_groups = self._copy_groups()
+        self._groups: list[dict[str, Any]] = []
+        self._registered_state: dict[str, Any] | None = None
+
+    def epoch_begins(self) -> None:
+        """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
+        if self._registered_state is None:
+            self._restore_weights()
+            self._registered_state = self._copy_registered_state() if self._is_mid_epoch else {}
+            if self._is_mid_epoch:
+                self._groups = self._copy_groups()
+            else:
+                self._weights = {}
+
+    def on_epoch_skipped(self) -> None:
+        """Revert hyperparameter changes made while the loop repeated an already completed epoch.
+
+        For example, ``for epoch in range(n)`` starts at 0 again after a resume. The loader yields no batches
+        for completed epochs, but a ``scheduler.step()`` in the loop body still runs.
+        """
+        if self._registered_state is None:
+            self._registered_state = self._copy_registered_state()
+        self._restore_groups(self._resumed_groups)
+        self._groups = self._resumed_groups if self._is_mid_epoch else []
+
+    def on_loop_restarted(self) -> None:
+        """Reset the hyperparameters if a script that resumed mid-epoch restarts its loop at epoch 0."""
+        if self._is_mid_epoch:
+            self.on_epoch_skipped()
+
+    def restore(self) -> None:
+        """Restore the weights, hyperparameters and registered state. Call before the first step."""
+        self._restore_weights()
+        self._restore_groups(self._groups)
+        parts = self._get_registered_state()
+        for key, state in (self._registered_state or {}).items():
+            parts[key].load(transform(state, lambda path, value: value))
+
+    def _digest_weights(self) -> dict[str, bytes]:
+        """Read all of each parameter, because a write through ``.data`` leaves no other trace."""
+        dense = {name: each for name, each in self._parameters.items() if is_dense(each)}
+        return dict(zip(dense, digests(list(dense.values())), strict=True))
+
+    def _restore_weights(self) -> None:
+        now = self._digest_weights() if self._weights else {}
+        if changed := [name for name, digest in self._weights.items() if digest != now[name]]:
+            _log.warning(
+                "The script changed %s after the job had resumed, so the model is loaded from the checkpoint "
+                "again. Initialize or load weights before prepare()",
+                format_keys(changed),
+            )
+            self._reload_model()
+            self._weights = self._digest_weights()
+
+    def _copy_registered_state(self) -> dict[str, Any]:
+        return {key: transform(each.save(), _host_copy) for key, each in self._get_registered_state().items()}
+
+    def _copy_groups(self) -> list[dict[str, Any]]:
+        return [copy_hyperparameters(group) for each in self._optimizers for group in each.param_groups]
+
+    def _restore_groups(self, copies: list[dict[str, Any]]) -> None:
+        groups = [group for each in self._optimizers for group in each.param_groups]
+        for group, values in zip(groups, copies, strict=False):
+            restore_hyperparameters(group, values)
+
+
+def clone_state(state: Any) -> Any:
+    if type(state) in _SCALARS:
+        return state
+    if type(state) in (list, tuple) and _SCALARS.issuperset(map(type, state)):
+        return state[:]
+    return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
+
+
+def clone_values(values: dict[str, Any]) -> dict[str, Any]:
+    """Like ``clone_state``, but fast for the mostly flat dicts that are copied in every step."""
+    return {key: each if type(each) in _SCALARS else clone_state(each) for key, each in values.items()}
+
+
+def copy_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
+    return clone_values({key: value for key, value in group.items() if key not in ("params", "param_names")})
+
+
+def restore_hyperparameters(group: dict[str, Any], values: dict[str, Any]) -> None:
+    """Set a parameter group's hyperparameters. Tensors are updated in place to keep CUDA graphs valid."""
+    for key, value in values.items():
+        if isinstance(group.get(key), torch.Tensor):
+            group[key].copy_(torch.as_tensor(value))
+        else:
+            group[key] = value
+
+
+def first_bytes(tensor: torch.Tensor) -> bytes:
+    values = tensor.detach().as_strided((min(FINGERPRINT_NUMEL, tensor.numel()),), (1,))
+    return bytes(values.cpu().view(torch.uint8).tolist())
+
+
+def _host_copy(path: str, value: Any) -> Any:
+    """Copy a value. Tensors other than DTensors go to the CPU, like those received from a peer."""
+    if isinstance(value, torch.Tensor):
+        return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
+    return value.copy() if hasattr(value, "__array_interface__") else value

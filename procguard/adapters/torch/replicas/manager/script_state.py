@@ -1,0 +1,16 @@
+"""Passes the state that a script registers with a Manager through the value encoder."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from procguard.adapters.torch.state.values import from_plain, to_plain
+from procguard.client.step.train_state import StateFns
+
+
+def with_plain_values(load: Callable[[Any], Any], save: Callable[[], Any]) -> StateFns:
+    """Wrap a script's state functions. Anything else is returned unchanged, for the caller to reject."""
+    if not (callable(load) and callable(save)):
+        return StateFns(load, save)
+    return StateFns(lambda state: load(from_plain(state, save)), lambda: to_plain(save()))

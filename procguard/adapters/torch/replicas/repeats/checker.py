@@ -1,0 +1,429 @@
+"""Checks each step's gradient norms before the commit, and has the job repeat a doubtful step.
+
+1. A rank with an outlier fails the step, and its replica marks its next quorum request. In an audit, all do.
+2. In a marked quorum, all ranks exchange an ``_Offer``. The *suspect* and one peer swap their recordings if
+   they can, and the other replicas replay their own.
+3. Before the commit, all ranks exchange how their results compare, and follow ``rules``.
+
+Some steps cannot be repeated, as when the script loads its own data. If the script is about to apply an
+unexplained outlier in such a step, the rank fails the step, and the script starts it over.
+
+A healthy step has no additional collective. Any other failure ends the repeats, and the step starts over.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import hypot, isfinite
+from typing import Any, NamedTuple
+
+from msgspec import msgpack
+from torch import nn
+
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.replicas.data.job_values import gather_bytes
+from procguard.adapters.torch.replicas.gradients.norms import total_norm
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.repeats import rules
+from procguard.adapters.torch.replicas.repeats.norm_history import (
+    NormHistory,
+    Norms,
+    Outlier,
+    Rejections,
+    RepeatBudget,
+    ReportLimit,
+    distance,
+)
+from procguard.adapters.torch.replicas.repeats.recording import Buffers, Recorder, Recording, restore_buffers
+from procguard.adapters.torch.replicas.repeats.rules import Action, Decision, Result
+from procguard.adapters.torch.state.rng import generator_state, restore_generators
+from procguard.arrays.dtensors import local
+from procguard.client.console import recovery_level
+from procguard.client.step.description import Description, wants_repeat
+from procguard.client.step.machine import Round
+from procguard.client.step.recorder import StepRecorder, listed_samples
+from procguard.client.step.train_state import TrainState
+from procguard.errors import CollectiveError, ReplicaQuarantined, UsageError
+
+SWAP_BYTES_MAX = 128 << 20
+"""Every rank receives both recordings on its device, so larger ones are repeated where they are."""
+DISCARDS_MAX = 16
+"""The attempts that one step may lose to this check."""
+BLAMES_MAX = 5
+"""A replica exits after this many wrong results in one step, which means that it was not quarantined."""
+
+_log = logging.getLogger(__name__)
+
+
+class _Offer(NamedTuple):
+    """What one rank has kept of the step's first attempt."""
+
+    identity: list[int]
+    """Equal on all ranks only if they can repeat the same attempt."""
+    batch_number: int
+    factor: float
+    """That of the rank's outlier, or 0."""
+    length: int
+    """The bytes of its recording. Above ``SWAP_BYTES_MAX`` if a peer cannot use it."""
+
+
+@dataclass
+class _Step:
+    """The first attempt at a step, and the progress of its repeats."""
+
+    recording: Recording
+    identity: list[int]
+    batch_number: int | None
+    attempts: int = 1
+    outlier: Outlier | None = None
+    results: list[Norms | None] = field(default_factory=list)
+    final_generators: dict[str, Any] | None = None
+    final_buffers: Buffers = field(default_factory=list)
+    """Training continues from these, because after a swap they would be the peer's."""
+    is_rejected: bool = False
+    """Whether the step must start over, because it cannot be repeated."""
+
+
+class _Swap(NamedTuple):
+    suspect: int
+    peer: int
+    expected: list[Norms | None]
+    """The first result for the samples that this rank computes now."""
+
+
+class GradientChecker:
+    """One rank's outlier check and audits.
+
+    Args:
+        repeats_all: whether to repeat outliers that data can explain. That changes a healthy job if its loop
+            counts attempts or has its own generator.
+        on_outlier: receives the step of each outlier that commits unchecked, unless it is of a usual kind.
+        max_retries: the Manager's limit on consecutive discarded steps.
+
+    Attributes:
+        wants_repeat: whether to mark the next quorum request. It is the same on all ranks of a replica.
+        batch_number: replaces the Manager's own during a repeat.
+    """
+
+    def __init__(
+        self,
+        manager: Any,
+        report: StepRecorder,
+        state: TrainState,
+        model: nn.Module,
+        ranks: tuple[int, int],
+        *,
+        finds_outliers: bool,
+        repeats_all: bool,
+        audit_every: int | None,
+        may_discard: bool,
+        on_outlier: Callable[[int], None],
+        max_retries: int | None = None,
+    ) -> None:
+        self._model = model
+        self._rejections = Rejections(DISCARDS_MAX if max_retries is None else min(DISCARDS_MAX, max_retries))
+        self._repeats_all, self._on_outlier = repeats_all, on_outlier
+        self._manager, self._report, self._loop = manager, report, loop_of(manager)
+        self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
+        self._rank, self._ranks = ranks
+        self._state, self._known_norms = state, state.gradient_norms
+        self._history, self._budget = NormHistory(), RepeatBudget()
+        self._recorder = self._loop.recorder = Recorder(model)
+        self.wants_repeat = False
+        self.batch_number: int | None = None
+        self._step: _Step | None = None
+        self._swap: _Swap | None = None
+        self._norms: Norms | None = None
+        self._outlier: Outlier | None = None
+        self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
+        self._is_reproducible = True
+        self._reports, self._unchecked_because = ReportLimit(), ""
+        self._number = self._doubtful_until = -1
+        self._discards = self._blames = self._wasted = 0
+        self._description = f"gradient checks with audit_every={audit_every}"
+        manager.require_alike(self._description)
+        manager.check_before_commit(self._check)
+
+    # --- the start of an attempt --------------------------------------------------------------------
+
+    def on_step_began(self, current: Round, number: int) -> None:
+        manager, self._is_trial = self._manager, current.is_trial or current.is_rehearsal
+        if self._state.gradient_norms and self._state.gradient_norms is not self._known_norms:  # a peer's
+            self._history, self._known_norms = NormHistory(), self._state.gradient_norms
+            for norms in self._state.gradient_norms:
+                self._history.add(norms)
+        if number != self._number:
+            self._number, self._discards, self._blames, self._wasted = number, 0, 0, 0
+        self.wants_repeat, self.batch_number, self._swap, self._norms = False, None, None, None
+        quorum = current.quorum if self._may_discard and not self._is_trial else None
+        self._is_marked = quorum is not None and wants_repeat(quorum)
+        last = self._step
+        self._is_repeat = self._is_marked and self._begin_repeat()
+        self._unchecked_because = ""
+        self._loop.models.forget_norms()
+        if not self._is_repeat:
+            if self._is_marked and last and last.identity[:1] == [number] and not manager.has_healed():
+                # If the data caused the outlier, the discarded attempt must leave no trace on any replica.
+                self._recorder.rewind(last.recording)
+            self._recorder.record()
+            self._step = None
+            if quorum is not None:
+                identity = [number, quorum.quorum_id.packed, manager.num_participants()]
+                self._step = _Step(self._recorder.current, identity, manager.batch_number())
+
+    def _begin_repeat(self) -> bool:
+        """Returns False, on all ranks, if a replica has joined, left or healed since the first attempt."""
+        manager, step, offer, encoded = self._manager, self._step, None, None
+        self._discards += 1
+        if step is not None and step.final_generators is not None and step.batch_number is not None:
+            step.results = step.results or [self._read_norms()]
+            if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
+                encoded = step.recording.encoded(step.results)
+            is_intact = not (manager.has_healed() or step.recording.is_modified or step.is_rejected)
+            if is_intact and step.identity[::2] == [self._number, manager.num_participants()]:
+                length = encoded.length_bytes if encoded else SWAP_BYTES_MAX + 1
+                factor = step.outlier.factor if step.outlier else 0.0
+                offer = _Offer([*step.identity, step.attempts], step.batch_number, factor, length)
+        rows = self._gather(offer)
+        if rows is None or not all(each and each[0] == rows[0][0][0] for row in rows for each in row):
+            return False
+        offers, own = [[_Offer(*each) for each in row] for row in rows], manager.participating_rank()
+        if own is None or step is None:  # a spare only takes part in the exchanges
+            step = self._step = _Step(Recording(), [], None, offers[0][0].identity[-1])
+        step.attempts += 1
+        self._wasted += not self._is_audited
+        recording, number = step.recording, step.batch_number
+        if pair := _pair(offers):
+            content = b"".join(map(bytes, encoded.parts())) if encoded and own in pair else b""
+            if (contents := gather_bytes(manager, self._rank, self._ranks, content)) is None:
+                return False
+            expected = step.results
+            if own in pair:
+                other = sum(pair) - own
+                recording, expected = step.recording.decoded(contents[other][self._rank])
+                number = offers[other][0].batch_number
+            self._swap = _Swap(*pair, expected)
+        self.batch_number = number
+        self._recorder.replay(recording)
+        return True
+
+    # --- the end of an attempt ----------------------------------------------------------------------
+
+    def _check(self) -> None:
+        manager = self._manager
+        # Reading from a GPU could block after a failure.
+        self._norms = norms = self._read_norms() if manager.errored() is None else None
+        outlier = None
+        if norms and self._finds_outliers:
+            outlier = self._history.assess(norms, self._state.usual_norm)
+        self._outlier = outlier
+        if self._is_repeat:
+            self._compare(outlier)
+        elif self._is_trial:
+            if outlier and self._was_blamed:
+                manager.report_error(FloatingPointError(self._describe(outlier)))
+        elif manager.errored() is None:
+            self._check_first_attempt(outlier)
+
+    def _check_first_attempt(self, outlier: Outlier | None) -> None:
+        manager, step = self._manager, self._step
+        if step is not None:
+            step.results = [self._norms]
+        if self._audit_every and step is not None and not step.recording.batches:
+            raise UsageError(
+                f"audit_every={self._audit_every} repeats batches, but this step took none from ProcGuard's "
+                "loader; pass the DataLoader to prepare(), or remove audit_every"
+            )
+        if step is not None and self._is_audited and not self._is_marked:
+            step.outlier, self.wants_repeat = outlier, True
+            manager.abandon_step()
+        elif outlier is None:
+            return
+        elif (obstacle := self._obstacle(outlier)) or step is None:
+            self._unchecked_because = obstacle
+            if outlier.is_unexplained and self._has_barrier and manager.is_participating():
+                self._reject_if_applied(outlier, obstacle)
+        else:
+            step.outlier, self.wants_repeat = outlier, True
+            # This class of error blames neither the replica nor the batch.
+            reason = f"the gradient norm is {outlier.factor:.3g} times the usual one, so the step is repeated"
+            if recovery_level() < logging.WARNING:  # the Manager then takes the error for a peer's failure
+                _log.warning("Step %d will not commit: %s", self._number, reason)
+            manager.report_error(CollectiveError(reason, manager.quorum_id()))
+
+    def _reject_if_applied(self, outlier: Outlier, obstacle: str) -> None:
+        """Fail a step that cannot be repeated, unless the script has made its outlier harmless."""
+        manager, step, norm = self._manager, self._step, hypot(*self._norms or ())
+        applied = total_norm(local(each.grad) for each in self._model.parameters() if each.grad is not None)
+        contributors = manager.num_participants() * self._ranks
+        if reason := self._rejections.obstacle(norm, applied, self._state.usual_norm, contributors):
+            self._unchecked_because = f"{obstacle}, and not discarded, because {reason}"
+            return
+        self._rejections.on_discard(norm)
+        self._loop.rejected_step = self._number
+        if step is not None and self._all_check:
+            step.is_rejected = self.wants_repeat = True  # a marked quorum makes the peers rewind too
+        text = self._describe(outlier)
+        _log.warning(
+            "In step %d, %s. The step is discarded, and cannot be checked by a repeat, because %s. Check "
+            "that replica's hardware and data",
+            self._number,
+            text,
+            obstacle,
+        )
+        manager.report_error(FloatingPointError(text))
+
+    @property
+    def _has_barrier(self) -> bool:
+        """Whether the peers wait for this rank's decision before they commit."""
+        return bool(self._manager.confirms_steps or self._manager.num_participants() == 1)
+
+    @property
+    def _all_check(self) -> bool:
+        members = self._manager.members()
+        return all(self._description in Description.from_participant(each).lines for each in members)
+
+    def _obstacle(self, outlier: Outlier) -> str:
+        """Return why the step cannot be repeated, or an empty string."""
+        recording = self._recorder.current
+        obstacles = {
+            "unusual data can explain that; check_outliers=True would tell it from faulty hardware": not (
+                self._repeats_all or outlier.is_unexplained
+            ),
+            "the script loads its own data": not recording.batches,
+            "use_async_quorum, max_retries or pg rules that out": not (
+                self._may_discard and self._has_barrier
+            ),
+            "another replica has no gradient checks": not self._all_check,
+            "the script has modified its batch in place": recording.is_modified,
+            "repeats do not reproduce the script's results": self._discards >= DISCARDS_MAX
+            or not (self._is_reproducible or outlier.is_extreme),
+            "repeats are limited to 1% of the steps": not self._budget.allows(outlier),
+        }
+        return next((text for text, applies in obstacles.items() if applies), "")
+
+    def _compare(self, outlier: Outlier | None) -> None:
+        step, swap, norms = self._step, self._swap, self._norms
+        assert step is not None
+        earlier = swap.expected if swap else step.results
+        distances = [distance(norms, each) for each in earlier if norms and each]
+        is_outlier = outlier is not None and self._discards < DISCARDS_MAX
+        if self._is_audited and not swap and max(distances, default=0.0) > rules.AUDITED:
+            self._doubtful_until = self._number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
+        has_grown = bool(norms and earlier[:1] and earlier[0] and hypot(*norms) > 2 * hypot(*earlier[0]))
+        flags = is_outlier, self._number < self._doubtful_until, has_grown
+        rows = self._gather(Result(min(distances), max(distances), *flags) if distances else None)
+        if rows is None:
+            self._step = None
+            return
+        results = {i: Result(*map(max, zip(*row, strict=True))) for i, row in enumerate(rows) if all(row)}
+        limit = rules.AUDITED if self._is_audited else rules.SIMILAR
+        if earlier is step.results:
+            step.results.append(norms)
+        if swap:
+            decision = rules.after_swap(results, swap.suspect, swap.peer, limit)
+        else:
+            decision = rules.after_repeat(results, step.attempts, limit)
+        self.wants_repeat = decision.action is Action.REPEAT
+        if decision.action is not Action.COMMIT:
+            self._manager.abandon_step()
+        if decision.action is Action.DISCARD:
+            self._discards += 1
+            self._recorder.rewind(step.recording)
+        if not self.wants_repeat:
+            self._announce(step, decision)
+
+    def _announce(self, step: _Step, decision: Decision) -> None:
+        manager, number = self._manager, self._number
+        if decision.blamed:
+            self._wasted = 0
+            self._budget.on_blame()
+        elif decision.is_reproducible and step.outlier and decision.action is Action.COMMIT:
+            text = self._describe(step.outlier, step.recording)
+            _log.warning("In step %d, %s. A repeat confirmed it, so the data is the cause", number, text)
+        elif not decision.is_reproducible and self._is_reproducible and not self._rank:
+            _log.warning(
+                "The repeats of step %d gave other gradients, so they cannot be checked. Use the global "
+                "random number generators and deterministic kernels. If you do, check the hardware",
+                number,
+            )
+        self._is_reproducible &= decision.is_reproducible
+        if manager.participating_rank() not in decision.blamed:
+            return
+        self._was_blamed, self._blames = True, self._blames + 1
+        step.final_buffers = []
+        self._report.mark_wrong_result()
+        host = socket.gethostname()
+        text = f"Replica {manager.replica_id()} on {host} computed wrong gradients in step {number}"
+        if self._blames >= BLAMES_MAX:
+            raise ReplicaQuarantined(f"{text}, {self._blames} times. Restart it on another node")
+        if not self._rank:
+            _log.warning("%s: a repeat gave another result. They were not applied; check its hardware", text)
+
+    def on_step_ended(self, *, committed: bool) -> None:
+        step = self._step
+        if committed:
+            self._budget.on_commit(wasted_attempts=self._wasted)
+            self._rejections.on_commit(had_outlier=self._outlier is not None)
+            if self._outlier is not None and self._unchecked_because:
+                self._report_unchecked(self._outlier)
+            if self._norms:
+                self._history.add(self._norms, self._outlier)
+                self._state.gradient_norms = self._known_norms = self._history.recent()
+                self._state.usual_norm = self._history.usual or self._state.usual_norm
+            if step is not None and step.final_generators is not None:
+                restore_generators(step.final_generators, 0)
+                restore_buffers(step.final_buffers)
+            self._step = None
+        elif self._may_discard and not self._is_trial:
+            if self._ranks > 1:
+                self.wants_repeat = any(all_gather_values(self.wants_repeat))
+            if step is not None:
+                if step.final_generators is None:
+                    step.final_generators, step.final_buffers = generator_state(), self._recorder.buffers()
+                if self.wants_repeat:  # a stop or a heal may save the state before the repeat
+                    self._recorder.rewind(step.recording)
+
+    def _report_unchecked(self, outlier: Outlier) -> None:
+        if not outlier.is_familiar:
+            self._on_outlier(self._number)
+        if (omitted := self._reports.admit(self._number, outlier)) is not None:
+            _log.warning(
+                "In step %d, %s. It is not repeated, because %s%s",
+                self._number,
+                self._describe(outlier),
+                self._unchecked_because,
+                f". Outliers since the last report: {omitted}" if omitted else "",
+            )
+
+    @property
+    def _is_audited(self) -> bool:
+        return self._audit_every is not None and (self._number + 1) % self._audit_every == 0
+
+    def _read_norms(self) -> Norms | None:
+        norms = self._loop.models.norms()
+        return norms if norms and isfinite(sum(norms)) else None
+
+    def _gather(self, value: Any) -> list[list[Any]] | None:
+        rows = gather_bytes(self._manager, self._rank, self._ranks, msgpack.encode(value))
+        return rows and [[msgpack.decode(each) if each else None for each in row] for row in rows]
+
+    def _describe(self, outlier: Outlier, recording: Recording | None = None) -> str:
+        samples = listed_samples((recording or self._recorder.current).samples)
+        return (
+            f"the gradient norm of replica {self._manager.replica_id()} on {socket.gethostname()} is "
+            f"{outlier.factor:.3g} times the usual one{f' (samples {samples})' if samples else ''}"
+        )
+
+
+def _pair(offers: list[list[_Offer]]) -> tuple[int, int] | None:
+    """Return the replica with the largest outlier and a peer, if they can swap their recordings."""
+    factors = [max(each.factor for each in row) for row in offers]
+    suspect = factors.index(max(factors))
+    able = [i for i, row in enumerate(offers) if sum(each.length for each in row) <= SWAP_BYTES_MAX]
+    if not factors[suspect] or suspect not in able or len(able) == 1:
+        return None
+    return suspect, min((each for each in able if each != suspect), key=factors.__getitem__)

@@ -1,0 +1,86 @@
+"""Registers the model and optimizers of ``prepare()`` with the Manager, for heals and checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
+from procguard.adapters.torch.model.parameter_groups import restore_groups
+from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
+from procguard.arrays.dtensors import is_dtensor
+from procguard.errors import UsageError
+
+ADDED_GROUPS_KEY = "added_groups"
+
+
+def register_parts(
+    manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
+) -> tuple[Any, list[str]]:
+    """Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
+
+    A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
+    an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
+    """
+    manager.register_plain_part("model", partial(_load_model, model), partial(_model_state, model))
+    parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
+    for number, optimizer in enumerate(optimizers, 1):
+        key = "optimizer" if number == 1 else f"optimizer {number}"
+        save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))
+        manager.register_plain_part(key, partial(_load_optimizer, optimizer, parameters), save)
+        own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+        if seen.isdisjoint(own):
+            covered.append(key)
+            named.append(optimizer)
+            seen.update(own)
+        elif manager.has_checkpoints and not any(map(is_dtensor, own.values())):
+            manager.settings.add_optimizer(key, optimizer)
+        elif manager.has_checkpoints:
+            raise UsageError(
+                f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
+                "cannot save; give each parameter to one optimizer"
+            )
+    return named[0] if len(named) == 1 else OptimizerList(named), covered
+
+
+def _model_state(model: nn.Module) -> dict[str, Any]:
+    """Return the model's state. Buffers are cloned, since a forward pass may run while a peer reads them."""
+    buffers = {id(buffer) for buffer in model.buffers()}
+    state: dict[str, Any] = {"parameters": {}, "buffers": {}}
+    for name, value in model.state_dict(keep_vars=True).items():
+        if id(value) in buffers:
+            state["buffers"][name] = value.detach().clone()
+        else:
+            state["parameters"][name] = value
+    return state
+
+
+def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
+    values = model.state_dict()  # ``load_state_dict`` needs the ``_metadata`` attribute of a real state dict
+    values.clear()
+    values.update(state["parameters"] | state["buffers"])
+    model.load_state_dict(values)
+
+
+def _optimizer_state(
+    optimizer: Any, parameters: Sequence[torch.Tensor], num_initial_groups: int
+) -> dict[str, Any]:
+    """Return the optimizer's state dict, plus the groups added after ``prepare()``, as parameter indices."""
+    state: dict[str, Any] = optimizer.state_dict()
+    if added := optimizer.param_groups[num_initial_groups:]:
+        indices = {id(each): index for index, each in enumerate(parameters)}
+        state[ADDED_GROUPS_KEY] = [[indices.get(id(each)) for each in group["params"]] for group in added]
+    return state
+
+
+def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: dict[str, Any]) -> None:
+    state = dict(state)
+    added = state.pop(ADDED_GROUPS_KEY, [])
+    missing = len(state.get("param_groups", ())) - len(optimizer.param_groups)
+    if 0 < missing <= len(added):
+        restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
+    load_optimizer_state(optimizer, state)

@@ -1,0 +1,83 @@
+"""Warns if all replicas train on identical batches, as when a script shards its data by ``RANK`` alone."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.arrays.dtensors import local
+
+_log = logging.getLogger(__name__)
+
+
+class DuplicateData:
+    """Compares fingerprints of the model's inputs and local gradients in steps 1, 2, 4, 8 and so on.
+
+    It takes both, because dropout changes the gradients, and a loop can bypass the wrapper that sees inputs.
+    """
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+        self._step = 0
+        self._inputs: list[torch.Tensor] = []
+        self._gradients: list[torch.Tensor] = []
+        self._has_warned = False
+
+    def record_inputs(self, inputs: Any) -> None:
+        if self._is_check_step():
+            self._inputs += [_fingerprint(each) for each in internals.tree_leaves(inputs) if _is_dense(each)]
+
+    def record_gradient(self, gradient: torch.Tensor | None) -> bool:
+        """Record a local gradient, before it is averaged. Returns whether this step needs the others too."""
+        if (is_due := self._is_check_step()) and _is_dense(gradient):
+            self._gradients.append(_fingerprint(gradient))
+        return is_due
+
+    def compare(self) -> None:
+        """Compare the fingerprints across replicas. This is a collective; call it before every commit."""
+        manager = self._manager
+        if not self._is_check_step() or manager.errored() is not None or manager.num_participants() < 2:
+            return
+        own = [_total(self._inputs), _total(self._gradients)]
+        extremes = torch.tensor(
+            [own, [-each for each in own]], dtype=torch.float64, device=loop_of(manager).device
+        )
+        manager.allreduce(extremes, "max").wait()
+        is_same = any(high and high == -low for high, low in extremes.T.tolist())
+        if is_same and not self._has_warned and manager.errored() is None and not manager.is_rehearsing():
+            self._has_warned = True
+            _log.warning(
+                "All replicas trained on identical batches in step %d, so they add no data. RANK counts only "
+                "within a replica: seed and divide your data by procguard.adapters.torch.job_rank(), or pass "
+                "a DataLoader to prepare()",
+                manager.current_step(),
+            )
+
+    def _is_check_step(self) -> bool:
+        manager = self._manager
+        if not manager.is_in_step() or manager.current_step().bit_count() != 1:
+            return False
+        if self._step != manager.steps_begun():
+            self._step, self._inputs, self._gradients = manager.steps_begun(), [], []
+        return True
+
+
+def _is_dense(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested
+
+
+def _fingerprint(tensor: Any) -> torch.Tensor:
+    """Return a position-weighted sum of a strided sample. A plain sum would ignore permutations."""
+    values = local(tensor).detach().flatten()
+    values = values[:: 1 + len(values) // 65521]
+    values = (values.real if values.is_complex() else values).double()
+    return (values * torch.arange(1, len(values) + 1, device=values.device).double().sqrt()).sum()
+
+
+def _total(fingerprints: Iterable[torch.Tensor]) -> float:
+    return sum(float(each.nan_to_num(0.0, 0.0, 0.0)) for each in fingerprints)

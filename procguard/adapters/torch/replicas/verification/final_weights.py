@@ -1,0 +1,159 @@
+"""Checks that all replicas have the same weights at the end of training, in one small all-reduce.
+
+Each tensor is summarized by a *sketch*: its norm and its dot products with two fixed pseudorandom vectors.
+Nearly equal tensors have nearly equal sketches, so unlike a checksum, a sketch can distinguish rounding error
+from real divergence. After a divergence, a second all-reduce finds the replicas at fault.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.replicas.verification.state_difference import tolerance
+from procguard.arrays.dtensors import local
+
+SKETCH_BLOCK_NUMEL = 1 << 18
+SNAPSHOT_NUMEL = 8
+CALIBRATION_STEPS, LOAD_THRESHOLD_FACTOR = 3, 10.0
+"""Detects a replica that loads a checkpoint after training, and therefore is not compared.
+
+The first steps measure the loop's usual change to the weights outside ``optimizer.step()``, such as clamping.
+A much larger change after the last step counts as a load.
+"""
+NONFINITE_SENTINEL = 1e30
+AGREEMENT_FRACTION = 0.02
+"""A majority must agree within this fraction of the tolerance.
+
+Ranks vote independently. If all replicas drift, a loose majority could outvote a different replica on each
+rank, and no complete snapshot would remain.
+"""
+
+
+class Differences(NamedTuple):
+    errors: list[str]
+    rounding: list[str]
+    outvoted: tuple[int, ...] = ()
+    """The replicas that differ from a strict majority, by their rank in the quorum."""
+
+
+class FinalWeights:
+    """Compares the parameters of ``optimizers`` across replicas."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
+        self._names = {id(each): name for name, each in model.named_parameters()}
+        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
+        """The underlying PyTorch optimizers. Accelerate passes them in wrappers."""
+        self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
+        self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
+        self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
+        self._usual_change, self._calibrations = (0, 0.0), 0
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def compare(
+        self,
+        allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
+        name_filter: Callable[[str], bool],
+        steps: int,
+        replica_rank: int,
+        replicas: int,
+    ) -> Differences | None:
+        """Return the names that diverged and those that differ by rounding. None if the collective fails."""
+        parameters = enumerate(parameters_of(*self._optimizers))
+        named = {self._names.get(id(each), f"parameter {i}"): each for i, each in parameters}
+        named = {name: each for name, each in named.items() if name_filter(name)}
+        sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
+        if named and self._is_unchanged_since_training():
+            index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
+            phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
+            basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
+            own = torch.stack([_sketch(each, basis) for each in named.values()])
+            sketches = torch.stack([own, -own])
+        if (extremes := allreduce_max(sketches.clone())) is None:
+            return None
+        spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
+        errors, rounding = list[str](), list[str]()
+        for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
+            if spread > 0:
+                (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
+        if not errors or replicas < 3:
+            return Differences(errors, rounding)
+        table = sketches.new_full((replicas, len(named), 3), -math.inf)
+        table[replica_rank] = sketches[0]
+        gathered, tolerances = allreduce_max(table), [tolerance(each.dtype, steps) for each in named.values()]
+        return Differences(errors, rounding, () if gathered is None else outvoted_rows(gathered, tolerances))
+
+    def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
+        """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
+        parameters = parameters_of(*self._optimizers)
+        is_trained = attrgetter("requires_grad")
+        found = [next(filter(is_trained, each), None) for each in (parameters, reversed(parameters))]
+        ends = [local(each).detach() for each in found if each is not None]
+        values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
+        return sum(map(internals.version_of, parameters)), values
+
+    def _record(self, *arguments: object) -> None:
+        self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()
+
+    def _calibrate(self, *arguments: object) -> None:
+        is_measurable = not torch.compiler.is_compiling() and self._last_snapshot is not None
+        if is_measurable and self._calibrations < CALIBRATION_STEPS:
+            self._calibrations += 1
+            changes, distance = self._change_since_step()
+            self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
+
+    def _change_since_step(self) -> tuple[int, float]:
+        """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
+        assert self._last_snapshot is not None
+        (changes, before), (present, now) = self._last_snapshot, self._snapshot()
+        if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
+            return present - changes, math.inf
+        moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
+        return present - changes, float(sum(moved))
+
+    def _is_unchanged_since_training(self) -> bool:
+        if self._last_snapshot is None:
+            return False
+        changes, distance = self._change_since_step()
+        return (
+            changes in (0, self._usual_change[0])
+            and distance <= LOAD_THRESHOLD_FACTOR * self._usual_change[1] < math.inf
+        )
+
+
+def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int, ...]:
+    """``table`` has a row of sketches per replica, which is infinite if the replica is not compared."""
+    is_compared = table.isfinite().flatten(1).all(1)
+    median = table[is_compared].median(0).values
+    distances, limits = (table - median).abs().amax(2), table.new_tensor(tolerances) * median[:, 2]
+    agrees = (distances <= AGREEMENT_FRACTION * limits).all(1)
+    # Rows within half the tolerance of the median are within the tolerance of each other.
+    differs = is_compared & (distances > limits / 2).any(1)
+    return tuple(differs.nonzero().flatten().tolist()) if 2 * agrees.sum() > is_compared.sum() else ()
+
+
+def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
+    values = local(parameter).detach()
+    values = (torch.view_as_real(values) if values.is_complex() else values).flatten()
+    basis = basis[:, : len(values)].to(values.device)
+    total = torch.zeros(3, dtype=torch.float64, device=values.device)
+    for number, narrow in enumerate(values.split(SKETCH_BLOCK_NUMEL)):
+        block = narrow.float()
+        # Avoid matmul, because autocast or TF32 would lower its precision.
+        total[:2] += (basis[:, : len(block)] * block).sum(1) * (-1) ** number.bit_count()
+        total[2] += block.square().sum()
+    total[2] = total[2].sqrt()
+    total = total.cpu()
+    return (
+        total if total.isfinite().all() else total.new_tensor([NONFINITE_SENTINEL, NONFINITE_SENTINEL, 0.0])
+    )

@@ -1,0 +1,144 @@
+"""Commits each training step atomically across all optimizers of one ``prepare`` call."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch.optim.lr_scheduler import ExponentialLR, StepLR
+
+from procguard.adapters.torch.replicas.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
+from procguard.adapters.torch.replicas.verification.duplicate_data import DuplicateData
+from procguard.adapters.torch.replicas.wrappers.discovered_state import DiscoveredState
+from procguard.adapters.torch.replicas.wrappers.updates import Updates
+from procguard.errors import CollectiveMismatch, UsageError
+
+UPDATES_MAX = 1000
+"""The maximum number of ``step`` calls on one optimizer within a single training step."""
+DECAY_WARNING_FACTOR = 1e-3
+"""A decay to this fraction within the first epoch suggests a per-epoch scheduler that steps per batch."""
+
+_log = logging.getLogger(__name__)
+
+
+class PreparedStep:
+    """The commit logic that all optimizers of one ``prepare`` call share."""
+
+    def __init__(
+        self,
+        manager: TrainingManager,
+        models: Sequence[Any],
+        optimizers: Sequence[Any],
+        sampler: BatchSchedule | None,
+        discovered: DiscoveredState,
+        duplicates: DuplicateData | None,
+    ) -> None:
+        self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
+        self.optimizers: list[Any] = []
+        self._updates = Updates(optimizers)
+        self._deferred: list[Callable[[], None]] | None = None
+        """During ``step_all``, the updates that wait for the commit."""
+        self._duplicates = duplicates
+        self._checks_lr_decay = sampler is not None
+        self._mismatches = 0
+        if len(optimizers) > 1:
+            loop_of(manager).prepared_step = weakref.ref(self)
+
+    @property
+    def has_updates(self) -> bool:
+        return bool(self._updates.counts)
+
+    def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
+        """Handle one optimizer's ``step`` call. ``update`` applies its weight update."""
+        manager, index = self._manager, self.optimizers.index(optimizer)
+        if not self.has_updates:
+            self.discovered.before_update()
+        is_last = self._updates.record_step(index)
+        if self._deferred is not None:
+            self._deferred.append(update)
+            return False
+        if is_last:
+            return self._commit(update)
+        if self._updates.counts[index] > UPDATES_MAX:
+            raise UsageError(
+                f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
+                "ends; mark the iterations with: for step in manager.steps(n)"
+            )
+        if manager.errored() is not None or manager.is_rehearsing():
+            return False
+        manager.await_snapshot()
+        self._updates.back_up(index)
+        update()
+        return True
+
+    def step_all(self) -> bool:
+        updates: list[Callable[[], None]] = []
+        self._deferred = updates
+        try:
+            for optimizer in self.optimizers:
+                optimizer.step()
+        finally:
+            self._deferred = None
+        return self._commit(*updates)
+
+    def end(self) -> None:
+        if self.has_updates and self._manager.is_in_step():
+            self._commit()
+
+    def roll_back(self) -> None:
+        self._updates.end(committed=False)
+
+    def _commit(self, *updates: Callable[[], None]) -> bool:
+        manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
+        epoch, committed = 0 if sampler is None else sampler.epoch, False
+        try:
+            self.discovered.sync_plateau_schedulers()
+            if self._duplicates is not None:
+                self._duplicates.compare()
+            committed = manager.should_commit()
+        finally:
+            self._updates.end(committed=committed)
+        if not committed:
+            self._check_mismatch()
+            return False
+        loop_of(manager).models.on_commit()
+        for update in updates:
+            update()
+        epochs = 0 if sampler is None else sampler.epoch - epoch
+        for index, optimizer in enumerate(self.optimizers):
+            optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)
+        if self._checks_lr_decay:
+            self._checks_lr_decay = not (epoch or epochs or self._warn_if_lr_decays_fast())
+        return True
+
+    def _check_mismatch(self) -> None:
+        """Raise on repeated mismatches. Discarding them would silently skip an optimizer's updates."""
+        if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
+            self._mismatches += 1
+            # Tolerate the first mismatch. It can also mean that a peer has finished training, and is running
+            # a different collective to verify the final weights.
+            if self._mismatches > 1:
+                raise UsageError(
+                    f"the replicas updated different models in step {self._manager.current_step()}. Choose "
+                    "the optimizers of an iteration by the index of loader.enumerate() or by "
+                    "manager.current_step(), not by enumerate(loader), a loss or a random number"
+                )
+
+    def _warn_if_lr_decays_fast(self) -> bool:
+        for each in self.optimizers:
+            scheduler = each.scheduler
+            if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
+                decays = scheduler.last_epoch // getattr(scheduler, "step_size", 1)
+                if scheduler.gamma < 1 and scheduler.gamma**decays < DECAY_WARNING_FACTOR:
+                    _log.warning(
+                        "%s has reduced the learning rate %g-fold within the first epoch, because prepare() "
+                        "advances it per step. For a per-epoch schedule, pass scheduler_interval='epoch'",
+                        type(scheduler).__name__,
+                        1 / DECAY_WARNING_FACTOR,
+                    )
+                    return True
+        return False

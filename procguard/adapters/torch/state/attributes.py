@@ -1,0 +1,353 @@
+"""The state of the script's objects: what they declare, and the attributes that training has changed.
+
+An object's ``state_dict()`` is always saved. Discovery is the fallback for everything else. Unchanged
+attributes are left to the restarted script, so that its edits and its own paths and handles stay in force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypedDict
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.graph import Node, ObjectGraph, is_defined_by_script, join
+from procguard.adapters.torch.state.object_values import (
+    DECODING_ERRORS,
+    REMOVED,
+    ObjectDecoder,
+    ObjectEncoder,
+    omitted,
+)
+from procguard.adapters.torch.state.signatures import TooLarge, partial_signature, signature, tensor_signature
+from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
+
+ROOTS = ""
+"""The path of the owner of the roots."""
+_MISSING = object()
+_TOO_LARGE = "too large"
+
+
+class AttributesRecord(TypedDict):
+    """Each key is the path of an object in the ``ObjectGraph``."""
+
+    members: dict[str, dict[str, Any]]
+    replaced: dict[str, list[str]]
+    """The members to which training has assigned a new container or tensor."""
+    declared: dict[str, Any]
+    """The results of ``state_dict()``."""
+
+
+def empty_record() -> AttributesRecord:
+    return AttributesRecord(members={}, replaced={}, declared={})
+
+
+Selector = Callable[[Node, Any, bool], bool]
+"""Selects a member by its owner, its value, and whether it has changed."""
+
+
+@dataclass
+class _Watch:
+    """What is known about the members of one object."""
+
+    node: Node
+    initial: dict[str, Any] = field(default_factory=dict)
+    """Each member's signature when training began."""
+    scalars: dict[str, Any] = field(default_factory=dict)
+    identities: dict[str, int] = field(default_factory=dict)
+    changed: set[str] = field(default_factory=set)
+    """A member that has changed once is saved from then on, and is no longer compared."""
+
+
+class Attributes:
+    """Saves the objects that ``roots`` returns by name, and all objects that they own.
+
+    Args:
+        model, excluded, data: see ``ObjectGraph``.
+        always: pairs of an object and the name of an attribute that is saved even if it does not change.
+        is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
+    """
+
+    record_type = AttributesRecord
+
+    def __init__(
+        self,
+        roots: Callable[[], Mapping[str, Any]],
+        *,
+        model: nn.Module | None = None,
+        excluded: Iterable[Any] = (),
+        data: Collection[str] = (),
+        always: Iterable[tuple[Any, str]] = (),
+        is_loader: bool = False,
+    ) -> None:
+        self._roots = roots
+        self.graph = ObjectGraph(
+            roots(), model=model, excluded=excluded, data=data, follows_libraries=is_loader
+        )
+        self._unexamined = list(self.graph.unexamined)
+        root = Node(ROOTS, lambda: self, is_data=False, with_tensors=False)
+        self._watches = {node.path: _Watch(node) for node in (root, *self.graph.nodes.values())}
+        for watch, owner, members in self._members():
+            for key, value in members.items():
+                watch.initial[key] = self._signature(watch.node, key, value)
+                watch.identities[key] = id(value)
+                if type(value) in SCALARS:
+                    watch.scalars[key] = value
+                elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
+                    self._unexamined.append(f"{join(watch.node.path, key)} ({_TOO_LARGE})")
+        for owner, key in always:
+            if (path := self.graph.path_of(owner)) in self._watches and hasattr(owner, key):
+                self._watches[path].changed.add(key)
+
+    # --- saving -------------------------------------------------------------------------------------
+
+    def save(self) -> AttributesRecord:
+        """Return the declared state and the changed members. The record shares the memory of tensors."""
+        self.find_changes()
+        return self._record(lambda node, value, has_changed: has_changed, copies=False, declared=True)
+
+    def layout(self) -> AttributesRecord:
+        """Return a record with all members, from which a reader learns how their tensors are sharded."""
+        return self._record(lambda node, value, has_changed: not node.is_data, copies=False, declared=True)
+
+    def capture(self, selector: Selector, *, declared: bool) -> AttributesRecord:
+        """Return a copy of some members, changed or not. ``changed_part`` prepares it for a snapshot."""
+        return self._record(selector, copies=True, declared=declared)
+
+    def changed_part(self, record: AttributesRecord) -> AttributesRecord:
+        """Drop the members of an earlier ``capture`` that a restarted script will have anyway."""
+        members = {}
+        for path, saved in record["members"].items():
+            watch = self._watches.get(path, _Watch(Node(path, object, is_data=True, with_tensors=False)))
+            if kept := {key: each for key, each in saved.items() if _differs(watch, key, each)}:
+                members[path] = kept
+        return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
+
+    def find_changes(self) -> None:
+        for watch, _, members in self._members():
+            changed, scalars = watch.changed, watch.scalars
+            changed.update(watch.initial.keys() - members.keys())
+            for key, value in members.items():
+                if value is scalars.get(key, _MISSING) or key in changed or watch.node.ignores(value):
+                    continue
+                if watch.initial.get(key, _MISSING) != self._signature(watch.node, key, value):
+                    changed.add(key)
+
+    def _members(self) -> Iterator[tuple[_Watch, Any, dict[str, Any]]]:
+        for path, watch in self._watches.items():
+            if path == ROOTS:
+                yield watch, None, dict(self._roots())
+            elif (owner := watch.node.get()) is not None:
+                yield watch, owner, objects.members_of(owner, with_tensors=watch.node.with_tensors)
+
+    def _signature(self, node: Node, key: str, value: Any) -> Any:
+        try:
+            if key.startswith(objects.TENSOR):
+                return tensor_signature(value)
+            return signature(value, self.graph, is_data=node.is_data)
+        except (TooLarge, RuntimeError):  # the latter if another thread changes the value
+            return _TOO_LARGE, id(value), partial_signature(value, self.graph)
+
+    def _record(self, selector: Selector, *, copies: bool, declared: bool) -> AttributesRecord:
+        record, encoder = empty_record(), ObjectEncoder(self.graph, copies=copies)
+        homes: dict[int, tuple[str, str]] = {}
+        assigned: list[tuple[_Watch, str, Any]] = []
+        for watch, owner, members in self._members():
+            path, saved = watch.node.path, dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
+            for key, value in members.items():
+                is_original = type(value) in SCALARS or key.startswith(objects.TENSOR)
+                is_original = is_original or id(value) == watch.identities.get(key)
+                if is_original and _is_mutable(value):
+                    homes.setdefault(id(value), (path, key))
+                if selector(watch.node, value, key in watch.changed) and not watch.node.ignores(value):
+                    saved[key] = self._encode(encoder, watch, key, value)
+                    if not is_original:
+                        assigned.append((watch, key, value))
+            if saved:
+                record["members"][path] = saved
+            if declared and (state := self._declared_state(encoder, owner)) is not None:
+                record["declared"][path] = state
+        for watch, key, value in assigned:
+            place = watch.node.path, key
+            record["replaced"].setdefault(place[0], []).append(key)
+            if _is_mutable(value) and (home := homes.setdefault(id(value), place)) != place:
+                record["members"][place[0]][key] = {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
+        return record
+
+    def _encode(self, encoder: ObjectEncoder, watch: _Watch, key: str, value: Any) -> Any:
+        if type(value) in SCALARS:
+            return value
+        if watch.node.is_data and not rng.is_generator(value):
+            is_new_object = not objects.is_value(value) and self.graph.path_of(value) is None
+            if is_new_object or _is_too_large(self._signature(watch.node, key, value)):
+                return omitted(value)  # a cache, or a file that the dataset opens on first use
+        try:
+            return encoder.encode(value)
+        except Exception:  # noqa: BLE001  # the script's methods must not end a healthy job
+            return omitted(value)
+
+    def _declared_state(self, encoder: ObjectEncoder, owner: Any) -> Any:
+        declaration = None if owner is None else objects.declaration_of(owner)
+        if declaration is None:
+            return None
+        try:
+            with rng.preserved():
+                state = declaration.save()
+            return None if type(state) is dict and not state else encoder.encode(state)
+        except Exception as error:  # noqa: BLE001  # the script itself may never call it
+            return omitted(error)
+
+    # --- loading ------------------------------------------------------------------------------------
+
+    def load(self, record: AttributesRecord) -> list[str]:
+        """Like ``apply``, but also undo changes to the scalars that were unchanged in ``record``."""
+        for watch, owner, members in self._members():
+            unsaved = watch.scalars.keys() - record["members"].get(watch.node.path, {}).keys()
+            for key in unsaved & members.keys() if owner is not None else ():
+                if members[key] is not watch.scalars[key] and type(members[key]) is type(watch.scalars[key]):
+                    objects.assign(owner, key, watch.scalars[key])
+        return self.apply(record)
+
+    def apply(self, record: AttributesRecord, *, iterated: bool = False, marks: bool = True) -> list[str]:
+        """Set what ``record`` holds. Returns the paths that cannot be restored.
+
+        Args:
+            iterated: whether streams and samplers load their declared state too, if it differs. It may be a
+                position, at which a replay of their iteration would then begin.
+            marks: whether the members count as changed from now on.
+        """
+        decoder = self._load_members(record)
+        for path, saved in record["declared"].items():
+            owner = self._owner_at(path)
+            if not objects.is_iterated(owner) or (iterated and self._declares_other(owner, saved)):
+                _load_declared(decoder, path, owner, saved)
+        for path, members in record["members"].items() if marks else ():
+            if path in self._watches:
+                self._watches[path].changed.update(members)
+        return sorted(set(decoder.lost))
+
+    def has_other_iterated_state(self, record: AttributesRecord) -> bool:
+        """Return whether a stream or sampler declares another state than it has in ``record``."""
+        owners = ((self._owner_at(path), saved) for path, saved in record["declared"].items())
+        return any(
+            objects.is_iterated(owner) and self._declares_other(owner, saved) for owner, saved in owners
+        )
+
+    def unexamined(self, record: AttributesRecord) -> list[str]:
+        """Return the attributes whose changes cannot be seen, unless their owner declares its state."""
+        declaring = tuple(f"{path}." for path in record["declared"])
+        return [each for each in self._unexamined if not each.startswith(declaring)]
+
+    def _declares_other(self, owner: Any, saved: Any) -> bool:
+        return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
+
+    def _load_members(self, record: AttributesRecord) -> ObjectDecoder:
+        decoder, aliases = ObjectDecoder(self.graph), []
+        for path, members in record["members"].items():
+            owner, reported = self._owner_at(path), len(decoder.lost)
+            aliases += [(path, key, each) for key, each in members.items() if tag_of(each) == "alias"]
+            saved = {key: each for key, each in members.items() if tag_of(each) != "alias"}
+            if path == ROOTS or isinstance(owner, objects.CONTAINERS):
+                _load_items(decoder, path, owner, saved)
+            elif owner is None:
+                decoder.lost.append(path)
+            else:
+                decoder.load_members(path, owner, saved, set(record["replaced"].get(path, ())))
+            if path in self._watches and self._watches[path].node.is_library_data:
+                del decoder.lost[reported:]  # these are caches and open files
+        for path, key, alias in aliases:
+            try:
+                value = _member(self._owner_at(alias["owner"]), alias["key"])
+                if _member(owner := self._owner_at(path), key, None) is not value:
+                    objects.assign(owner, key, value)
+            except DECODING_ERRORS:
+                decoder.lost.append(join(path, key))
+        return decoder
+
+    def _owner_at(self, path: str) -> Any:
+        """A record of release 13b36b59 can also name containers, and objects that training has created."""
+        if (found := self.graph.object_at(path)) is not None:
+            return found
+        return _follow(dict(self._roots()), path)
+
+
+def _follow(value: Any, path: str) -> Any:
+    if not path:
+        return value
+    for key, each in _items_of(value).items():
+        is_on_path = path == str(key) or path.startswith(f"{key}.")
+        if is_on_path and (found := _follow(each, path[len(str(key)) + 1 :])) is not None:
+            return found
+    return None
+
+
+def _items_of(value: Any) -> dict[Any, Any]:
+    if isinstance(value, objects.CONTAINERS):
+        return dict(value) if isinstance(value, dict) else dict(enumerate(value))
+    return objects.members_of(value)
+
+
+def _member(owner: Any, key: str, *default: Any) -> Any:
+    return (objects.members_of(owner, with_tensors=True) | _items_of(owner)).pop(key, *default)
+
+
+def _load_declared(decoder: ObjectDecoder, path: str, owner: Any, saved: Any) -> None:
+    declaration = objects.declaration_of(owner)
+    if declaration is None or tag_of(saved) == "omitted":
+        decoder.lost.append(f"{path}.state_dict()")
+        return
+    before = objects.members_of(owner)
+    decoder.load_declared(path, declaration, saved)
+    for key, value in objects.members_of(owner).items():
+        if value is not before.get(key):  # the object has restored it, whatever discovery could not
+            prefix = f"{join(path, key)}."
+            decoder.lost = [each for each in decoder.lost if not f"{each}.".startswith(prefix)]
+
+
+def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[str, Any]) -> None:
+    """The roots are computed, so only their contents can be restored."""
+    live = _items_of(container)
+    keys = {str(key): key for key in live}
+    for name, each in saved.items():
+        key = keys.get(name, name)
+        try:
+            if tag_of(each) == "removed" and key not in live:
+                continue
+            value = decoder.attribute(join(path, name), each, live.get(key), in_place=True)
+            if value is not live.get(key):
+                if path == ROOTS:
+                    raise LookupError(name)
+                container[key] = value
+        except DECODING_ERRORS:
+            decoder.lost.append(join(path, name))
+
+
+def _differs(watch: _Watch, key: str, saved: Any) -> bool:
+    """A number counts even if this process has seen no change, because a loader's worker may have made it."""
+    if type(saved) in (int, float) and saved != watch.scalars.get(key):
+        return True
+    return key in watch.changed or tag_of(saved) == "rng"
+
+
+def _is_mutable(value: Any) -> bool:
+    return (
+        type(value) not in SCALARS and objects.is_value(value) and not isinstance(value, (tuple, frozenset))
+    )
+
+
+def _is_too_large(found: Any) -> bool:
+    return type(found) is tuple and found[0] is _TOO_LARGE
+
+
+def _content(encoded: Any) -> Any:
+    """Return something that compares equal for encoded values with equal contents."""
+    if isinstance(encoded, dict):
+        return {key: _content(each) for key, each in encoded.items()}
+    if isinstance(encoded, (list, tuple)):
+        return [_content(each) for each in encoded]
+    if isinstance(encoded, torch.Tensor):
+        return tensor_signature(encoded)
+    return encoded.tobytes() if hasattr(encoded, "tobytes") else repr(encoded)

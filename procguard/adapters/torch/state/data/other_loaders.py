@@ -1,0 +1,95 @@
+"""Restores the persistent workers of loaders that the training loop does not read, such as for evaluation.
+
+Their RNG state continues from one pass to the next, and the loader draws a seed only in its first pass. The
+loaders of a restarted script are recognized by a description and by the order of their first pass.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache
+from typing import Any, ClassVar
+
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch.state.data.records import LoaderRecord, OtherLoadersRecord
+from procguard.adapters.torch.state.data.tracker import LoaderTracker, current_listener, listening, tracker_of
+from procguard.system.logs import once_per_console
+
+LOST_WORKERS = (
+    "The RNG state of the workers of %s cannot be restored, so any random augmentation differs from a run "
+    "without a restart. It can be for a plain DataLoader, unless that has persistent workers and the script "
+    "leaves a pass over it early"
+)
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class OtherLoaders:
+    """Follows the loaders from now until the next training begins."""
+
+    current: ClassVar[OtherLoaders | None] = None
+
+    def __init__(self) -> None:
+        self._trackers: dict[str, list[LoaderTracker]] = {}
+        self._pending: dict[str, list[LoaderRecord | None]] = {}
+        """What a snapshot holds of the loaders that have had no pass since the resume."""
+        self._reused: set[str] = set()
+        watch_loaders()
+        OtherLoaders.current = self
+
+    def before_pass(self, loader: DataLoader[Any]) -> None:
+        name, tracker = f"{type(loader.dataset).__name__} {loader.batch_size}", tracker_of(loader)
+        with suppress(TypeError):
+            name += f" {len(loader)}"
+        if tracker in (trackers := self._trackers.setdefault(name, [])):
+            self._reused.add(name)
+            return
+        trackers.append(tracker)
+        record = self._pending[name].pop(0) if self._pending.get(name) else None
+        # With the same total, the script has repeated every pass, such as Lightning's sanity check.
+        if record and record["total"] != tracker.total:
+            tracker.rewind()
+            tracker.resume, tracker.total = record, record["total"]
+            self._reused.add(name)
+            if record["workers"] and record["workers"]["are_lost"]:
+                _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
+
+    def save(self, except_for: Collection[LoaderTracker]) -> OtherLoadersRecord:
+        records: dict[str, list[LoaderRecord | None]] = {}
+        for name in sorted(self._trackers.keys() | self._pending.keys()):
+            trackers = [each for each in self._trackers.get(name, ()) if each not in except_for]
+            pending = self._pending.get(name, [])
+            if name in self._reused or len(trackers) + len(pending) <= 1:
+                records[name] = [*map(_record_of, trackers), *pending]
+            else:  # the script creates a loader for each pass
+                records[name] = [None, None]
+        return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
+
+    def load(self, record: OtherLoadersRecord) -> None:
+        self._trackers, self._reused = {}, set(record["reused"])
+        self._pending = {name: list(each) for name, each in record["loaders"].items()}
+
+
+def _record_of(tracker: LoaderTracker) -> LoaderRecord:
+    # The training loader may share the sampler's generator, and advance it before this loader's next pass.
+    return tracker.save_between_passes(with_attributes=False, with_generators=False)
+
+
+@cache
+def watch_loaders() -> None:
+    """Call this early. Workers that have started before it cannot be restored."""
+    original = DataLoader.__iter__
+
+    def iterate(loader: DataLoader[Any]) -> Any:
+        if current_listener() or not (loader.persistent_workers and loader.num_workers):
+            return original(loader)
+        if OtherLoaders.current is not None:
+            OtherLoaders.current.before_pass(loader)
+        with listening(lambda _: None):
+            return original(loader)
+
+    DataLoader.__iter__ = iterate

@@ -1,0 +1,82 @@
+"""The stored form of a data position.
+
+A *pass* is one iteration over a loader. A *draw* takes the indices of one batch from the sampler, and without
+workers also loads the batch.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+from procguard.adapters.torch.state.attributes import AttributesRecord
+
+
+class RandomState(TypedDict):
+    """What decides the next samples at one instant."""
+
+    rng: dict[str, Any]
+    """The global RNG state."""
+    attributes: AttributesRecord
+    """Those of the dataset, the sampler and the collate function."""
+
+
+class PassRecord(TypedDict):
+    start: RandomState
+    draws: dict[int, RandomState]
+    """The state before the first draw, and before each one that was made ahead of the training loop."""
+    skipped: int
+    """How many draws a resume makes without loading their samples."""
+    placeholders: int
+    """How many batches the training loop had received. A resume yields empty ones in their place."""
+    check: list[int] | None
+    """Checksums of the indices and of a stream's latest batch, which differ if the data has changed."""
+
+
+class WorkersRecord(TypedDict):
+    base_seed: int
+    states: dict[int, RandomState]
+    """Each worker's state before the first batch that it has to load again."""
+    dataset: AttributesRecord | None
+    """The dataset as it was when persistent workers started, since they see no later change."""
+    are_lost: bool
+    """Whether the workers had loaded batches that never arrived, so that their states are unknown."""
+
+
+class LoaderRecord(TypedDict):
+    attributes: AttributesRecord
+    """Those of the dataset, the sampler and the collate function when the snapshot was taken."""
+    current_pass: PassRecord | None
+    """None between two passes."""
+    workers: WorkersRecord | None
+    total: int
+    """The batches that all passes have yielded."""
+
+
+class StatefulRecord(TypedDict):
+    """A loader with its own ``state_dict``, such as ``StatefulDataLoader``."""
+
+    state: Any
+    attributes: AttributesRecord
+
+
+class OtherLoadersRecord(TypedDict):
+    loaders: dict[str, list[LoaderRecord | None]]
+    """By the description of a loader, in the order of their first passes."""
+    reused: list[str]
+    """The descriptions under which a loader has had several passes."""
+
+
+class PositionRecord(TypedDict):
+    batches: int
+    """How many batches of this epoch the training loop has received."""
+    rng: dict[str, Any] | None
+    """The global RNG state at the start of the epoch."""
+    loaders: list[LoaderRecord]
+    stateful: list[StatefulRecord] | None
+    others: OtherLoadersRecord
+    is_exact: bool
+    """False if another number of ranks saved the position."""
+
+
+def new_pass(start: RandomState) -> PassRecord:
+    return PassRecord(start=start, draws={}, skipped=0, placeholders=0, check=None)

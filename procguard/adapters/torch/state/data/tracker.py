@@ -1,0 +1,319 @@
+"""Records what a ``DataLoader`` has drawn, so that another process can return it to the same place.
+
+Workers and wrappers draw ahead of the training loop. A resume therefore repeats the last draws, each from the
+RNG state with which it began. Earlier draws load nothing. ``records`` defines passes and draws.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from procguard.adapters.patching import replaced
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.internals import loaders
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.attributes import AttributesRecord, Selector, empty_record
+from procguard.adapters.torch.state.data.records import (
+    LoaderRecord,
+    PassRecord,
+    RandomState,
+    WorkersRecord,
+    new_pass,
+)
+from procguard.adapters.torch.state.data.workers import Worker, WorkerState, is_cheap, loader_attributes
+from procguard.adapters.torch.state.graph import Node
+
+LOOKAHEAD = 2
+"""How many batches a wrapper, such as Accelerate's, may hold that the training loop has not received."""
+CHECKED_ELEMENTS = 64
+
+
+class LoaderTracker:
+    """Follows one loader. The iterators of ``internals.loaders`` call it.
+
+    Attributes:
+        resume: a result of ``save``, to which the next pass returns.
+        loads_iterated: whether a resume gives streams and samplers their declared state before its replay.
+        total: the batches that all passes have yielded.
+        check: changes if the pass yields other data.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        sampling = [loader.generator, loaders.index_sampler(loader)]
+        self.attributes = loader_attributes(loader.dataset, loader.collate_fn, sampling)
+        self.loader = weakref.ref(loader)
+        self.is_stream = isinstance(loader.dataset, IterableDataset)
+        self.resume: LoaderRecord | None = None
+        self.loads_iterated = False
+        self.total, self.check = 0, [0, 0]
+        self._initial_order = self.attributes.capture(_is_order, declared=False)
+        self._rng = rng.FrequentReader()
+        self._workers = _Workers(is_persistent=bool(loader.persistent_workers and loader.num_workers))
+        self._is_read_ahead = not (loader.num_workers or self.is_stream)
+        """Whether a wrapper may load samples in this process before the training loop wants them."""
+        self._was_ahead = False
+        self._yielded = self._drawn = self._placeholders = 0
+        self._replayed: PassRecord | None = None
+        self._draws: dict[int, RandomState] = {}
+
+    def rewind(self) -> None:
+        """Undo a pass that a restarted framework has begun before the resume."""
+        self.attributes.apply(self._initial_order, marks=False)
+        if (loader := self.loader()) is not None:
+            loaders.stop_persistent_workers(loader)  # workers that have started cannot be restored
+
+    # --- calls of the iterators ---------------------------------------------------------------------
+
+    def before_iterator(self, loader: DataLoader[Any]) -> Worker:
+        """Restore the dataset, of which the workers will get a copy. Returns the code that runs in them."""
+        resume, workers = self.resume, self._workers
+        saved = None if resume is None else resume["workers"]
+        current = None if resume is None else resume["current_pass"]
+        if current is not None:
+            self._restore(current["start"])
+        elif resume is not None:
+            self.attributes.apply(resume["attributes"])
+        if resume is not None and workers.is_persistent:
+            start = self._whole_state()
+            if saved is not None and saved["dataset"] is not None:
+                self.attributes.apply(saved["dataset"])
+            # Between two passes, the earlier process reused its workers, and drew no seed for them.
+            self.resume = {**resume, "current_pass": current or new_pass(self._stored(start))}
+        if workers.is_persistent:
+            workers.dataset = self.attributes.capture(lambda node, *_: node.is_data, declared=True)
+        return Worker(loader, {} if saved is None else saved["states"])
+
+    def choose_base_seed(self, drawn: int) -> int:
+        saved = None if self.resume is None else self.resume["workers"]
+        self._workers.base_seed = drawn if saved is None else saved["base_seed"]
+        return self._workers.base_seed
+
+    def before_reuse(self) -> None:
+        """Persistent workers begin another pass, without a new iterator."""
+        if listener := current_listener():
+            listener(self)
+
+    def begin_pass(self) -> None:
+        resume, self.resume = self.resume, None
+        self._replayed = replayed = None if resume is None else resume["current_pass"]
+        self._workers.begin_pass(None if resume is None else resume["workers"], self._yielded)
+        if replayed is not None:
+            self._restore(replayed["start"])
+        self._start, self._draws = self._whole_state(), {}
+        self._yielded, self._drawn, self.check = 0, 0, [0, 0]
+        self._placeholders = 0 if replayed is None else replayed["placeholders"]
+
+    def draw(self, next_index: Callable[[], Any]) -> Any:
+        if self._replayed is not None and self._drawn in self._replayed["draws"]:
+            self._restore(self._replayed["draws"][self._drawn])
+        if not self._drawn:
+            self._draws[0] = self._whole_state()
+        elif not self._is_skipping:
+            selector = _is_cheap_or_changed if self._is_read_ahead else is_cheap
+            self._draws[self._drawn] = self._state(selector, declared=self._is_read_ahead)
+        try:
+            index = next_index()
+        finally:
+            self._drawn += 1
+        self.check[0] = zlib.crc32(repr(index).encode(), self.check[0])
+        return index
+
+    def skip(self, next_index: Callable[[], Any]) -> int:
+        """Make the draws whose batches were trained before the resume. Return their number."""
+        before = self._drawn
+        while self._is_skipping:
+            self.draw(next_index)
+            self._yielded += 1
+        return self._drawn - before
+
+    def take_placeholder(self) -> bool:
+        """Return whether the next batch was trained before the resume, and need not be loaded."""
+        if not self._placeholders:
+            return False
+        self._placeholders, self.total = self._placeholders - 1, self.total + 1
+        return True
+
+    def loading(self) -> AbstractContextManager[None]:
+        return listening(None)  # a dataset may iterate over a loader of its own
+
+    def record(self, batch: Any, sent: WorkerState | None = None) -> None:
+        if sent is not None:
+            self._workers.record(self._yielded, sent)
+        if self.is_stream:
+            self.check[1] = sample_checksum(internals.tree_leaves(getattr(batch, "data", batch))[:4])
+        self._yielded, self.total = self._yielded + 1, self.total + 1
+        for number in [each for each in self._draws if 0 < each < self._yielded - LOOKAHEAD]:
+            del self._draws[number]
+
+    def set_idle(self, is_idle: bool) -> None:
+        """The workers are idle if the training loop has received every batch that they were asked for."""
+        self._workers.is_idle = is_idle
+
+    # --- saving -------------------------------------------------------------------------------------
+
+    def save(self, received: int, ahead: int | None) -> LoaderRecord:
+        """Return the record of the current pass.
+
+        Args:
+            received: how many batches the training loop has received.
+            ahead: how many more a wrapper holds. None if a resume must load every batch again.
+        """
+        attributes = self.attributes.save()
+        skipped = 0 if ahead is None else max(0, self._yielded - ahead)
+        if ahead:
+            self._was_ahead = True
+        self._is_read_ahead &= self._was_ahead or not received
+        draws = {number: each for number, each in self._draws.items() if not number or number >= skipped}
+        current = PassRecord(
+            start=self._stored(self._start),
+            draws={number: self._stored(each) for number, each in draws.items()},
+            skipped=skipped,
+            placeholders=0 if ahead is None else received,
+            check=list(self.check),
+        )
+        workers = self._workers_record(skipped)
+        workers["are_lost"] = self._workers.are_lost and (ahead is None or skipped < len(workers["states"]))
+        return LoaderRecord(attributes=attributes, current_pass=current, workers=workers, total=self.total)
+
+    def save_between_passes(self, *, with_attributes: bool, with_generators: bool = True) -> LoaderRecord:
+        attributes = self.attributes.save()
+        if not with_attributes:
+            attributes = (
+                self.attributes.capture(_is_generator, declared=False) if with_generators else empty_record()
+            )
+        workers = self._workers_record(self._yielded) if self._workers.is_persistent else None
+        return LoaderRecord(attributes=attributes, current_pass=None, workers=workers, total=self.total)
+
+    def _workers_record(self, before: int) -> WorkersRecord:
+        workers = self._workers
+        return WorkersRecord(
+            base_seed=workers.base_seed,
+            states={worker: self._stored(each) for worker, each in workers.states_before(before).items()},
+            dataset=workers.dataset and self.attributes.changed_part(workers.dataset),
+            are_lost=not workers.is_idle,
+        )
+
+    @property
+    def _is_skipping(self) -> bool:
+        return self._replayed is not None and self._drawn < self._replayed["skipped"]
+
+    def _whole_state(self) -> RandomState:
+        self.attributes.find_changes()
+        return self._state(lambda *_: True, declared=True)
+
+    def _state(self, selector: Selector, *, declared: bool) -> RandomState:
+        return RandomState(
+            rng=self._rng.read(), attributes=self.attributes.capture(selector, declared=declared)
+        )
+
+    def _stored(self, state: RandomState) -> RandomState:
+        """Keep the earlier values of all attributes that have changed by now, since a resume loads those."""
+        return RandomState(
+            rng=rng.compact(state["rng"]), attributes=self.attributes.changed_part(state["attributes"])
+        )
+
+    def _restore(self, state: RandomState) -> None:
+        self.attributes.apply(state["attributes"], iterated=self.loads_iterated)
+        self._rng.restore(state["rng"])
+
+
+class _Workers:
+    """What the main process knows about a loader's workers."""
+
+    def __init__(self, *, is_persistent: bool) -> None:
+        self.is_persistent, self.is_idle, self.are_lost = is_persistent, True, False
+        self.base_seed = 0
+        self.dataset: AttributesRecord | None = None
+        self._first: dict[int, RandomState] = {}
+        """The state of each worker before the first batch that this pass has loaded."""
+        self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
+
+    def begin_pass(self, saved: WorkersRecord | None, yielded: int) -> None:
+        if saved is not None:
+            self._first, self.are_lost = saved["states"], saved["are_lost"]
+        else:
+            # Workers that were ahead of an interrupted pass have drawn numbers for lost batches.
+            self._first = self.states_before(yielded) if self.is_persistent else {}
+            self.are_lost = self.is_persistent and not self.is_idle
+        self._recent, self.is_idle = {}, False
+
+    def record(self, number: int, sent: WorkerState) -> None:
+        self._recent.setdefault(sent.worker, deque(maxlen=LOOKAHEAD + 1)).append((number, sent.state))
+
+    def states_before(self, batch: int) -> dict[int, RandomState]:
+        states = dict(self._first)
+        for worker, recent in self._recent.items():
+            for state in [state for number, state in recent if number < batch][-1:]:
+                states[worker] = state
+        return states
+
+
+def _is_order(node: Node, value: Any, has_changed: bool) -> bool:
+    return bool(node.path) and not node.is_data and isinstance(value, (list, np.ndarray, torch.Tensor))
+
+
+def _is_generator(node: Node, value: Any, has_changed: bool) -> bool:
+    return not isinstance(value, (int, float, str, bytes, type(None))) and is_cheap(node, value, has_changed)
+
+
+def _is_cheap_or_changed(node: Node, value: Any, has_changed: bool) -> bool:
+    return (has_changed and node.is_data) or is_cheap(node, value, has_changed)
+
+
+def sample_checksum(leaves: Iterable[Any]) -> int:
+    """Return a checksum of a few elements of each tensor. A difference proves that the data has changed."""
+    samples: dict[Any, list[torch.Tensor]] = {}
+    for each in leaves:
+        if (
+            isinstance(each, torch.Tensor)
+            and type(flat := each.detach()) is torch.Tensor
+            and flat.layout is torch.strided
+        ):
+            sample = flat.reshape(-1)[:: flat.numel() // CHECKED_ELEMENTS + 1].clone()
+            samples.setdefault((flat.device, flat.dtype), []).append(sample)
+    joined = (torch.cat(each).cpu().view(torch.uint8).numpy().tobytes() for each in samples.values())
+    return zlib.crc32(b"".join(joined))
+
+
+Listener = Callable[[LoaderTracker], None]
+_trackers = weakref.WeakKeyDictionary[Any, LoaderTracker]()
+_listeners: dict[tuple[int, int], Listener | None] = {}
+
+
+def tracker_of(loader: DataLoader[Any]) -> LoaderTracker:
+    if loader not in _trackers:
+        _trackers[loader] = LoaderTracker(loader)
+    return _trackers[loader]
+
+
+def current_listener() -> Listener | None:
+    return _listeners.get((os.getpid(), threading.get_ident()))
+
+
+def listening(listener: Listener | None) -> AbstractContextManager[None]:
+    """Track the loaders that begin a pass in this thread, however they are wrapped, and pass them on."""
+    _install()
+    return replaced(_listeners, {(os.getpid(), threading.get_ident()): listener})
+
+
+@cache
+def _install() -> None:
+    def find_tracker(loader: DataLoader[Any]) -> LoaderTracker | None:
+        if (listener := current_listener()) is None:
+            return None
+        listener(tracker := tracker_of(loader))
+        return tracker
+
+    loaders.track_iterators(find_tracker)

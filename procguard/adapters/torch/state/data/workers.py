@@ -1,0 +1,73 @@
+"""Runs in the workers of a ``DataLoader``: restores their RNG state, and sends it along with each batch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.attributes import Attributes
+from procguard.adapters.torch.state.data.records import RandomState
+from procguard.adapters.torch.state.graph import Node
+from procguard.adapters.torch.state.values import SCALARS
+
+
+@dataclass
+class WorkerState:
+    worker: int
+    state: RandomState
+
+
+def loader_attributes(dataset: Any, collate: Any, sampling: Any = None) -> Attributes:
+    roots = {"dataset": dataset, "collate": collate}
+    return Attributes(lambda: roots | {"loader": sampling}, data=roots, is_loader=True)
+
+
+def is_cheap(node: Node, value: Any, has_changed: bool) -> bool:
+    """Select the members that are read for every batch: generators, and the scalars of a dataset."""
+    if type(value) in SCALARS:
+        return node.is_data
+    is_short = type(value) in (list, tuple, dict) and 0 < len(value) <= 8
+    items = (value.values() if type(value) is dict else value) if is_short else (value,)
+    return any(map(rng.is_generator, items))
+
+
+class Worker:
+    """Wraps a loader's ``worker_init_fn`` and ``collate_fn``."""
+
+    def __init__(self, loader: DataLoader[Any], states: dict[int, RandomState]) -> None:
+        self._initialize, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
+
+    def initialize(self, worker: int) -> None:
+        if self._initialize is not None:
+            self._initialize(worker)
+        self._attributes = loader_attributes(getattr(get_worker_info(), "dataset", None), self._collate)
+        self._worker, self._rng = worker, rng.FrequentReader()
+        if state := self._states.get(worker):
+            self._attributes.apply(_converted(state["attributes"]))
+            rng.restore_generators(_converted(state["rng"]), 0)
+
+    def collate(self, samples: Any) -> tuple[Any, WorkerState]:
+        batch = self._collate(samples)
+        on_host = {key: each for key, each in self._rng.read().items() if key not in rng.DEVICE_KEYS}
+        state = RandomState(
+            rng=rng.compact(on_host), attributes=self._attributes.capture(is_cheap, declared=False)
+        )
+        return batch, WorkerState(self._worker, _converted(state, to_arrays=True))
+
+
+def _converted(value: Any, *, to_arrays: bool = False) -> Any:
+    """Convert the states of PyTorch's generators, since a worker sends each tensor in a shared file."""
+    if isinstance(value, torch.Tensor) and to_arrays:
+        return value.numpy()
+    if isinstance(value, np.ndarray) and value.dtype == np.uint8 and not to_arrays:
+        return torch.from_numpy(value.copy())
+    if isinstance(value, dict):
+        return {key: _converted(each, to_arrays=to_arrays) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)(_converted(each, to_arrays=to_arrays) for each in value)
+    return value

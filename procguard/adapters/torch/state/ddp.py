@@ -1,0 +1,124 @@
+"""What ``DistributedDataParallel`` learns while it trains, and would have to learn again after a restart.
+
+After its first backward pass, or its second with ``static_graph``, DDP sorts the gradients into buckets by
+the order of their arrival. With more than two ranks, a gradient's place in its bucket decides the order of
+its sum, and therefore its last bit. A communication hook such as PowerSGD keeps its state by bucket.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, TypedDict
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.internals import ddp as internals
+from procguard.adapters.torch.model.parallelism import ddp_modules
+
+
+class WrapperRecord(TypedDict):
+    """Parameters are identified by their index. Text keeps a snapshot from traversing thousands of them."""
+
+    order: str
+    """The parameters in the order of their buckets. Empty until DDP has sorted them."""
+    arrivals: str
+    """With ``static_graph``, how often each parameter receives a gradient in one backward pass."""
+    broadcasts_buffers: bool
+    """Whether the next forward pass does. It does not after an evaluation or ``no_sync``."""
+
+
+class DdpRecord(TypedDict):
+    wrappers: list[WrapperRecord]
+
+
+class DdpState:
+    record_type = DdpRecord
+
+    def __init__(self, model: nn.Module) -> None:
+        self._wrappers = [_Wrapper(each) for each in ddp_modules(model)]
+
+    def hook_states(self) -> dict[str, Any]:
+        """Return the states of the communication hooks, which ``Attributes`` saves."""
+        states = [state for each in self._wrappers for state in internals.hook_states(each.ddp)]
+        return {f"the state of DDP hook {index}": each for index, each in enumerate(states)}
+
+    def step_ended(self) -> None:
+        """Sort the buckets now, as the next forward pass would. This is a collective."""
+        for each in self._wrappers:
+            each.step_ended()
+
+    def save(self) -> DdpRecord:
+        return DdpRecord(wrappers=[each.save() for each in self._wrappers])
+
+    def load(self, record: DdpRecord) -> list[str]:
+        """This is a collective. It runs the hooks of a backward pass, so load everything else afterward."""
+        for wrapper, saved in zip(self._wrappers, record["wrappers"], strict=False):
+            wrapper.load(saved)
+        return []
+
+
+class _Wrapper:
+    def __init__(self, ddp: Any) -> None:
+        self.ddp = ddp
+        self._order: list[nn.Parameter] = []
+        self._arrivals = Counter[int]()
+        self._hooks: list[Any] = []
+        if self._depends_on_order and ddp.static_graph and not internals.has_trained(ddp):
+            trained = [each for each in ddp.parameters() if each.requires_grad]
+            self._hooks = [each.register_post_accumulate_grad_hook(self._count) for each in trained]
+            self._hooks.append(ddp.register_forward_pre_hook(self._before_forward))
+
+    @property
+    def _depends_on_order(self) -> bool:
+        ddp = self.ddp
+        is_sorted = internals.has_reducer(ddp) and (ddp.static_graph or not ddp.find_unused_parameters)
+        return is_sorted and (ddp.process_group.size() > 2 or bool(internals.hook_states(ddp)))
+
+    def _count(self, parameter: torch.Tensor) -> None:
+        self._arrivals[id(parameter)] += 1
+
+    def _before_forward(self, *_: Any) -> None:
+        """With gradient accumulation, a second pass begins before the first step ends."""
+        if self._arrivals:
+            self._stop_counting()
+
+    def _stop_counting(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def step_ended(self) -> None:
+        self._before_forward()
+        if not self._order and self._depends_on_order and internals.sort_buckets(self.ddp):
+            self._order = internals.bucket_order(self.ddp)
+
+    def save(self) -> WrapperRecord:
+        # Pruning changes the order of a module's parameters, so their indices cannot be kept.
+        parameters = list(self.ddp.parameters()) if self._order or self._arrivals else []
+        indices = {id(each): str(index) for index, each in enumerate(parameters)}
+        return WrapperRecord(
+            order=" ".join(indices[id(each)] for each in self._order if id(each) in indices),
+            arrivals=" ".join(str(self._arrivals[id(each)]) for each in parameters if self._arrivals),
+            broadcasts_buffers=bool(self.ddp.require_forward_param_sync),
+        )
+
+    def load(self, saved: WrapperRecord) -> None:
+        ddp, parameters = self.ddp, list(self.ddp.parameters())
+        ddp.require_forward_param_sync = saved["broadcasts_buffers"]
+        counts = [int(each) for each in saved["arrivals"].split()]
+        order = [parameters[int(index)] for index in saved["order"].split()]
+        if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
+            return
+        if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
+            return  # the script has been edited to train other parameters
+        if ddp.static_graph:
+            self._stop_counting()
+            self._arrivals.update(dict(zip(map(id, parameters), counts, strict=True)))
+            internals.rehearse_backward(ddp, self._repeated(parameters))
+            order = self._repeated(order)
+        if order:
+            internals.rehearse_backward(ddp, order)
+            self.step_ended()
+
+    def _repeated(self, parameters: list[nn.Parameter]) -> list[nn.Parameter]:
+        return [each for each in parameters for _ in range(self._arrivals[id(each)])]

@@ -1,0 +1,64 @@
+"""State that the script hands to ProcGuard by name, in ``Checkpointer(state=...)`` or by registering it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypedDict
+
+import torch
+
+from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
+from procguard.adapters.torch.state import optimizers
+from procguard.adapters.torch.state.engines import engine_state
+from procguard.adapters.torch.state.objects import Declaration
+from procguard.adapters.torch.state.values import from_plain, to_plain
+from procguard.errors import UsageError
+
+
+def encoded(save: Callable[[], Any], load: Callable[[Any], object]) -> Declaration:
+    """Return functions that exchange the state in the form that a snapshot holds."""
+    return Declaration(lambda: to_plain(save()), lambda state: load(from_plain(state, save)))
+
+
+def declared_by(value: Any) -> Declaration:
+    """``value`` has ``state_dict`` and ``load_state_dict``."""
+    value = engine_state(value, []) or value
+    if optimizers.is_sharded(value):
+        return Declaration(partial(optimizers.record_of, value), partial(optimizers.load_record, value))
+    if isinstance(value, torch.optim.Optimizer):
+        return Declaration(value.state_dict, partial(load_optimizer_state, value))
+    return encoded(value.state_dict, value.load_state_dict)
+
+
+class RegisteredRecord(TypedDict):
+    by_key: dict[str, Any]
+
+
+class Registered:
+    """State that the script may register at any time, also after the resume."""
+
+    record_type = RegisteredRecord
+
+    def __init__(self) -> None:
+        self._declarations: dict[str, Declaration] = {}
+        self._unclaimed: dict[str, Any] = {}
+        """Saved states whose keys the restarted script has not registered yet."""
+
+    def add(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
+        for what, function in (("load_state_dict", load), ("state_dict", save)):
+            if not callable(function):
+                raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
+        self._declarations[key] = encoded(save, load)
+        if key in self._unclaimed:
+            self._declarations[key].load(self._unclaimed.pop(key))
+
+    def save(self) -> RegisteredRecord:
+        own = {key: each.save() for key, each in self._declarations.items()}
+        return RegisteredRecord(by_key=self._unclaimed | own)
+
+    def load(self, record: RegisteredRecord) -> list[str]:
+        self._unclaimed = dict(record["by_key"])
+        for key in [key for key in self._declarations if key in self._unclaimed]:
+            self._declarations[key].load(self._unclaimed.pop(key))
+        return []

@@ -1,0 +1,191 @@
+"""Names the objects that exist when training begins, by the path on which they are first reached.
+
+A restarted script builds the same objects, so a path identifies an object across processes. The graph keeps
+no object alive that supports weak references, since a script may drop a model to free its memory.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+from torch.utils.data import Sampler
+
+from procguard.adapters.torch.state import objects
+from procguard.adapters.torch.state.values import SCALARS
+
+ITEMS_MAX, DATA_ITEMS_MAX = 10_000, 256
+"""The objects in a larger container are data, not parts of their owner. Datasets have the second limit."""
+OBJECTS_MAX = 200_000
+NESTING_MAX = 12
+ADDRESSES_FROM = 1 << 32
+LIBRARY_DEPTH_MAX = 6
+"""How many objects of libraries may follow each other on a path. Submodules do not count."""
+
+_OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
+
+
+@dataclass
+class Node:
+    """An object whose members are watched."""
+
+    path: str
+    get: Callable[[], Any]
+    """Returns the object, or None once it has been freed."""
+    is_data: bool
+    """Whether it belongs to a dataset or collate function, whose large members are samples or caches."""
+    with_tensors: bool
+    """Whether it is a module outside of the model, so that nothing else saves its tensors."""
+    is_library_data: bool = False
+    library_depth: int = 0
+
+    def ignores(self, member: Any) -> bool:
+        """The dictionaries of a library's dataset or tokenizer are caches, or belong to an iteration."""
+        return self.is_library_data and isinstance(member, dict)
+
+
+class ObjectGraph:
+    """The objects that can be reached from ``roots``.
+
+    Args:
+        model: a module whose parameters and persistent buffers the caller saves.
+        excluded: other objects that the caller saves, or that belong to the process.
+        data: the names of roots that are datasets or collate functions.
+        follows_libraries: whether the objects of all installed libraries are watched too.
+
+    Attributes:
+        nodes: the watched objects by path.
+        unexamined: the paths of the script's attributes whose changes cannot be seen.
+        weights: the paths of the model's parameters.
+        classes: the classes of the watched objects by name, including those that a function defines.
+    """
+
+    def __init__(
+        self,
+        roots: Mapping[str, Any],
+        *,
+        model: nn.Module | None = None,
+        excluded: Iterable[Any] = (),
+        data: Collection[str] = (),
+        follows_libraries: bool = False,
+    ) -> None:
+        self.nodes: dict[str, Node] = {}
+        self.unexamined: list[str] = []
+        self.weights: list[str] = []
+        self.classes: dict[str, type] = {}
+        self._follows_libraries = follows_libraries
+        self._paths: dict[int, str] = {}
+        self._getters: dict[str, Callable[[], Any]] = {}
+        self._model_modules = set(map(id, model.modules())) if model is not None else set()
+        self._pending = deque[Node]()
+        counts = Counter[str]()
+        for each in excluded:
+            if type(each) not in SCALARS and not any(each is root for root in roots.values()):
+                counts[name := type(each).__name__] += 1
+                self._name(f"<{name} {counts[name]}>", each)
+        for path, root in roots.items():
+            for own_path, each in self._objects_in(path, root, ITEMS_MAX):
+                self._watch(own_path, each, is_data=path in data, library_depth=0)
+        while self._pending:
+            self._visit(self._pending.popleft())
+
+    def path_of(self, value: Any) -> str | None:
+        path = self._paths.get(id(value))
+        return path if path is not None and self._getters[path]() is value else None
+
+    def object_at(self, path: str) -> Any:
+        return self._getters[path]() if path in self._getters else None
+
+    def is_excluded(self, value: Any) -> bool:
+        return (path := self.path_of(value)) is not None and path not in self.nodes
+
+    def _name(self, path: str, value: Any) -> str:
+        while path in self._getters:  # keys can contain dots
+            path += "'"
+        self._paths[id(value)], self._getters[path] = path, getter_of(value)
+        return path
+
+    def _watch(self, path: str, value: Any, *, is_data: bool, library_depth: int) -> None:
+        path, is_module = self._name(path, value), isinstance(value, nn.Module)
+        is_data = (is_data or objects.is_dataset(value)) and not isinstance(value, Sampler)
+        with_tensors = is_module and not is_data and id(value) not in self._model_modules
+        is_library_data = is_data and objects.library_of(type(value)) not in _OWN_OR_STANDARD
+        node = Node(path, self._getters[path], is_data, with_tensors, is_library_data, library_depth)
+        self.nodes[path] = node
+        self.classes[objects.class_name(type(value))] = type(value)
+        self._pending.append(node)
+        for name, parameter in value.named_parameters(recurse=False) if is_module else ():
+            if self.path_of(parameter) is None:
+                own_path = self._name(join(path, name), parameter)
+                self.weights += [own_path] if id(value) in self._model_modules else []
+
+    def _visit(self, node: Node) -> None:
+        owner = node.get()
+        follows_libraries = self._follows_libraries or node.is_data
+        for key, member in objects.members_of(owner).items():
+            limit = DATA_ITEMS_MAX if node.is_data else ITEMS_MAX
+            for path, each in self._objects_in(join(node.path, key), member, limit):
+                is_own = isinstance(each, nn.Module) or objects.library_of(type(each)) is None
+                depth = 0 if is_own else node.library_depth + 1
+                is_part = objects.is_part_of(each, owner, follows_libraries=follows_libraries)
+                if is_part and depth <= LIBRARY_DEPTH_MAX and len(self.nodes) < OBJECTS_MAX:
+                    self._watch(path, each, is_data=node.is_data, library_depth=depth)
+                    continue
+                self._name(path, each)
+                # A script can also attach an iterator to a model that a library has defined.
+                is_attached = hasattr(type(each), "__next__") and isinstance(owner, nn.Module)
+                if is_attached or (is_defined_by_script(owner, key) and _may_hide_state(each)):
+                    self.unexamined.append(f"{path} ({type(each).__name__})")
+
+    def _objects_in(self, path: str, value: Any, limit: int, nesting: int = 0) -> Iterator[tuple[str, Any]]:
+        """Yield ``value`` or its items, if they are objects that have no name yet."""
+        if type(value) in SCALARS or self.path_of(value) is not None:
+            return
+        if not objects.is_value(value):
+            yield path, value
+        elif isinstance(value, (dict, list, tuple, deque)) and len(value) <= limit and nesting < NESTING_MAX:
+            items = list(value.items() if isinstance(value, dict) else enumerate(value))
+            for index, (key, each) in enumerate(items):
+                # Other keys may be or print an address, which differs in the next process.
+                name = key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index
+                yield from self._objects_in(f"{path}.{name}", each, limit, nesting + 1)
+
+
+def join(path: str, key: str) -> str:
+    return f"{path}.{key.removeprefix(objects.TENSOR)}" if path else key
+
+
+def getter_of(value: Any) -> Callable[[], Any]:
+    try:
+        return weakref.ref(value)
+    except TypeError:
+        return lambda: value
+
+
+def is_defined_by_script(owner: Any, key: str) -> bool:
+    """The private attributes of a framework's subclass are mostly those of the framework."""
+    if isinstance(owner, objects.NAMESPACES):
+        return True
+    libraries = set(map(objects.library_of, type(owner).__mro__)) - {
+        None,
+        "builtins",
+        "torch",
+        "typing",
+        "abc",
+    }
+    return objects.library_of(type(owner)) is None and not (libraries and key.startswith("_"))
+
+
+def _may_hide_state(value: Any) -> bool:
+    """A function or a value that can be hashed, such as a date, can only be replaced, which is visible."""
+    kind: Any = type(value)
+    is_immutable = kind.__hash__ not in (None, object.__hash__) and kind.__eq__ is not object.__eq__
+    is_code = hasattr(value, "__name__") if kind.__module__ in ("builtins", "abc") else False
+    is_running = hasattr(kind, "__next__")
+    return is_running or not (is_immutable or is_code or isinstance(value, (logging.Logger, type)))

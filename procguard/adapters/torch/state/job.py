@@ -1,0 +1,251 @@
+"""``JobState``: the answer to "what is this job's state?", for every front end without replicas."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import msgspec
+import torch.distributed as dist
+from torch import nn
+
+from procguard.adapters.torch.model.optimizer_state import OptimizerList
+from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.state import migration, rng
+from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
+from procguard.adapters.torch.state.ddp import DdpState
+from procguard.adapters.torch.state.declared import declared_by
+from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state
+from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
+from procguard.adapters.torch.state.trainable import Trainable
+from procguard.errors import UsageError
+from procguard.snapshots.format import KeyPath
+from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop
+from procguard.system.decoding import resolved
+from procguard.system.logs import once_per_console
+
+VERSION = 2
+"""The version of the records under ``parts``. ``migration`` reads version 1, which had no number."""
+ENGINE_KEY = "procguard_engine"
+"""The entry of ``state`` that holds a DeepSpeed engine or an FSDP1 model."""
+NAMES_MAX = 20
+
+Read = Callable[[KeyPath, Any], Any]
+"""Reads the saved value at a path, given a live value that shows how its tensors are sharded."""
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class Part(Protocol):
+    """One kind of state. Its record is a ``TypedDict`` of scalars, containers, arrays and tensors.
+
+    A part whose ``save`` has side effects, or omits sharded tensors, also defines ``layout()``. That returns
+    a record whose tensors are sharded like those to be read.
+    """
+
+    @property
+    def record_type(self) -> Any: ...
+
+    def save(self) -> Any:
+        """Return the record. It may share the memory of tensors, which the snapshot copies."""
+
+    def load(self, record: Any) -> list[str]:
+        """Restore the record, and return the names of whatever could not be restored."""
+
+
+@dataclass(frozen=True)
+class ScriptObjects:
+    """Where discovery looks for the script's state. ``Attributes`` describes the fields."""
+
+    roots: Callable[[], Mapping[str, Any]]
+    excluded: Sequence[Any] = ()
+    data: Collection[str] = ()
+    always: Sequence[tuple[Any, str]] = ()
+
+
+class JobState:
+    """One rank's state: the model, its optimizers, the RNG state, and a ``Part`` for everything else.
+
+    Args:
+        declared: objects with ``state_dict`` and ``load_state_dict``, which are stored under their names.
+        parts: those of the front end, such as its loop's position. They are loaded last.
+
+    Attributes:
+        model: the weights and optimizer state whose layout ProcGuard knows. ``Snapshotter`` reads these and
+            the RNG state itself, because replicas share that code.
+        engine: the state of DeepSpeed or FSDP1, if the model uses one of them.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | None,
+        optimizers: list[Any],
+        objects: ScriptObjects,
+        *,
+        declared: Mapping[str, Any] | None = None,
+        parts: Mapping[str, Part] | None = None,
+    ) -> None:
+        self.optimizers, self.engine = optimizers, engine_state(model, optimizers)
+        self.objects = dict(declared or {})
+        self._declared = {name: declared_by(each) for name, each in self.objects.items()}
+        named, others = optimizers, OtherOptimizers({})
+        if self.engine is not None:
+            self._declared[ENGINE_KEY] = declared_by(self.engine)
+        elif model is not None:
+            named, others = divide(model, optimizers)
+        self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
+        self._module = module = nn.Module() if model is None else model
+        self._ddp = DdpState(module)
+        self._attributes = Attributes(
+            lambda: {**objects.roots(), **self._ddp.hook_states()},
+            model=module,
+            excluded=[*optimizers, *self.objects.values(), *objects.excluded],
+            data=objects.data,
+            always=objects.always,
+        )
+        self._parts: dict[str, Part] = {
+            "optimizers": others,
+            "trainable": Trainable(module),
+            "attributes": self._attributes,
+            **(parts or {}),
+        }
+        self._loaded: AttributesRecord | None = None
+        self._lost: list[str] = []
+        self._lost_attributes: list[str] = []
+
+    def step_ended(self) -> None:
+        """Call on all ranks between two steps."""
+        self._ddp.step_ended()
+
+    def save(self) -> dict[str, Any]:
+        """Return the entries of a snapshot besides those of ``model`` and the RNG state."""
+        with rng.preserved():
+            declared = {name: each.save() for name, each in self._declared.items()}
+            records = {name: each.save() for name, each in {"ddp": self._ddp, **self._parts}.items()}
+        return {"state": declared, "parts": {"version": VERSION, **records}}
+
+    def read(self, saved: dict[str, Any], read: Read) -> dict[str, Any]:
+        """Read what ``save`` stored. ``saved`` is its structure, with placeholders for tensors.
+
+        Raises:
+            UsageError: the state does not fit this job.
+        """
+        if LOOP_PART in self._parts and not has_framework_loop(saved):
+            raise UsageError("a Checkpointer or a Manager wrote it, not --auto-prepare")
+        parts: dict[str, Part] = {"ddp": self._ddp, **self._parts}
+        layouts = {name: getattr(each, "layout", each.save) for name, each in parts.items()}
+        names = set(saved["state"])
+        if "parts" not in saved:
+            records, migrated = migration.read_version_1(saved["state"], read, self._module, layouts)
+            names -= migrated
+        elif (version := saved["parts"]["version"]) > VERSION:
+            raise UsageError(f"its state has version {version}, and needs a later release of ProcGuard")
+        else:
+            records = {
+                name: read(("parts", name), layouts[name]()) for name in parts if name in saved["parts"]
+            }
+        self._check_declared(names)
+        declared = {
+            name: read(("state", name), each.save()) for name, each in self._declared.items() if name in names
+        }
+        checked = {
+            name: _checked(name, each, parts[name].record_type)
+            for name, each in records.items()
+            if name in parts
+        }
+        return {"state": declared, "parts": checked}
+
+    def _check_declared(self, saved: set[str]) -> None:
+        for name in sorted(saved ^ self._declared.keys()):
+            if name == ENGINE_KEY:
+                raise UsageError(
+                    f"only {'the checkpoint' if name in saved else 'this job'} uses DeepSpeed or FSDP1"
+                )
+            effect = "is not used" if name in saved else "is missing, and keeps its initial value"
+            _log.warning("The state %r of the checkpoint %s", name, effect)
+
+    def load(self, state: dict[str, Any], saved: dict[str, Any], step: int) -> None:
+        """Apply the results of ``ModelState.read`` and ``read``. ``finish_loading`` completes this."""
+        records = state["parts"]
+        if "ddp" in records:
+            self._ddp.load(records["ddp"])
+        self.model.load_model(state)
+        self.model.load_optimizer(state, saved["model"])
+        for name, value in state["state"].items():
+            self._declared[name].load(value)
+        lost = {name: part.load(records[name]) for name, part in self._parts.items() if name in records}
+        self._lost = [each for name, names in lost.items() if name != "attributes" for each in names]
+        self._loaded = records.get("attributes")
+        self._lost_attributes = lost.get("attributes", [])
+        rng.restore_generators(state["rng"], step)
+
+    def finish_loading(self, *, has_replayed: bool) -> None:
+        """Name what could not be restored. A replay of the data may have changed the script's objects."""
+        record, self._loaded = self._loaded, None
+        if record is None:
+            return
+        if has_replayed or self._attributes.has_other_iterated_state(record):
+            with rng.preserved():
+                self._lost_attributes = self._attributes.apply(record, iterated=True)
+        if lost := [*self._lost_attributes, *self._lost]:
+            _log.warning(
+                "These attributes had changed during training, and cannot be restored: %s. If training "
+                "depends on them, its result differs from a run without a restart. Create such objects "
+                "before training starts and change them in place, or keep them in an object that has "
+                "state_dict() and load_state_dict()",
+                _listed(lost),
+            )
+        if unexamined := self._attributes.unexamined(record):
+            _log.warning(
+                "ProcGuard cannot see whether training changes these attributes, and has left them as the "
+                "script created them: %s. If one of them holds training state, give its owner state_dict() "
+                "and load_state_dict()",
+                _listed(unexamined),
+            )
+
+
+def _checked(name: str, record: Any, kind: Any) -> Any:
+    try:
+        msgspec.convert(record, resolved(kind))
+    except msgspec.ValidationError as error:
+        raise UsageError(f"its record {name!r} does not fit this script ({error})") from None
+    return record
+
+
+def _listed(names: Sequence[str]) -> str:
+    rest = len(names) - NAMES_MAX
+    return ", ".join(names[:NAMES_MAX]) + (f" and {rest} more" if rest > 0 else "")
+
+
+def _model_state(
+    model: nn.Module | None,
+    optimizers: list[Any],
+    engine: DeepSpeedState | Fsdp1State | None,
+    *,
+    has_shards: bool,
+) -> ModelState:
+    """Return the part of the state whose layout ProcGuard knows. It may be empty."""
+    rank = dist.get_rank() if dist.is_initialized() else 0
+    if engine is None and model is not None:
+        combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
+        return ModelState(model, combined, _ddp_group_ranks(model, rank), is_whole_state=not has_shards)
+    if isinstance(engine, DeepSpeedState) and engine.replicated:
+        (module, holders), engine.saves_weights = engine.replicated, False
+        return ModelState(module, OptimizerList([]), holders, is_whole_state=False)
+    return ModelState(nn.Module(), OptimizerList([]), (rank,), is_whole_state=False)
+
+
+def _ddp_group_ranks(model: nn.Module, rank: int) -> tuple[int, ...]:
+    """Return the ranks that hold a copy of this rank's unsharded parameters, including this rank.
+
+    Replication is detected only if a single DDP wrapper manages all parameters.
+    """
+    for wrapper in ddp_modules(model):
+        has_all = len(list(wrapper.parameters())) == len(list(model.parameters()))
+        if has_all and not wrapper.parameters_to_ignore:
+            return tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
+    return (rank,)

@@ -1,0 +1,233 @@
+"""Gets and sets model and optimizer state dicts, keyed by canonical fully qualified name (FQN).
+
+As in ``torch.distributed.checkpoint.state_dict``, FQNs omit the prefixes added by DDP, ``torch.compile`` and
+activation checkpointing.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
+from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
+from procguard.adapters.torch.state.pruning import prune_like
+from procguard.arrays.dtensors import is_dtensor
+from procguard.errors import UsageError
+from procguard.snapshots.format import KeyPath, TensorNode
+
+ADDED_PARAMS_KEY = "optimizer_added"
+"""The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
+GROUP_COUNTS_KEY = "optimizer_groups"
+"""The checkpoint entry for the number of parameter groups in each optimizer."""
+
+
+class ParameterNames:
+    """Removes the prefixes of wrappers from the keys of a model's state dict."""
+
+    def __init__(self, model: nn.Module) -> None:
+        wrapped = {id(each) for each in ddp_modules(model)}
+        prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
+        self._ddp_prefixes = prefixes[::-1]
+        self._names: dict[str, str] = {}
+
+    def of(self, key: str) -> str:
+        if key not in self._names:
+            name = key
+            for prefix in self._ddp_prefixes:
+                if name.startswith(f"{prefix}module."):
+                    name = prefix + name.removeprefix(f"{prefix}module.")
+            parts = (each for each in name.split(".") if each not in internals.WRAPPER_ATTRS)
+            self._names[key] = ".".join(parts)
+        return self._names[key]
+
+
+class ModelState:
+    """The ``model`` and ``optimizer`` entries of a checkpoint.
+
+    Args:
+        replicated_ranks: the ranks that hold identical copies of the non-DTensor parameters.
+        weights: if given, its ``state_dict`` and ``load_state_dict`` are called instead of the model's.
+        is_whole_state: False if the ranks train state that is not in ``model`` and ``optimizer``.
+
+    Attributes:
+        shares_optimizer_state: whether ``replicated_ranks`` are known to have identical optimizer state too.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Any,
+        replicated_ranks: tuple[int, ...],
+        weights: Any = None,
+        *,
+        is_whole_state: bool = True,
+    ) -> None:
+        self._is_whole_state = is_whole_state
+        self.model, self.optimizer, self.replicated_ranks = model, optimizer, replicated_ranks
+        self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
+        self._canonical_fqn = ParameterNames(model).of
+        self._initial_groups = self._group_counts()
+        self.parameters: dict[str, torch.Tensor] = {}
+        """The model's parameters by FQN, as of the last ``read``."""
+
+    def read(self) -> dict[str, Any]:
+        """Return the state to checkpoint, without copying tensors."""
+        weights = {
+            self._canonical_fqn(key): value
+            for key, value in self._model_state_dict().items()
+            if not is_lazy(value)
+        }
+        named = self.model.named_parameters(remove_duplicate=False)
+        self.parameters = {self._canonical_fqn(key): each for key, each in named}
+        state, names = self.optimizer.state_dict(), self._param_group_fqns()
+        by_index = {
+            index: name
+            for group, own in zip(state["param_groups"], names, strict=True)
+            for index, name in zip(group["params"], own, strict=True)
+        }
+        groups = [group | {"params": own} for group, own in zip(state["param_groups"], names, strict=True)]
+        by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
+        # Accelerate wraps the optimizer
+        kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
+        counts = self._group_counts()
+        added = [
+            name
+            for groups in _later_groups(names, counts, self._initial_groups)
+            for group in groups
+            for name in group
+        ]
+        return {
+            "model": weights,
+            "optimizer": state | {"state": by_name, "param_groups": groups},
+            "optimizer_class": kind,
+            ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
+            GROUP_COUNTS_KEY: counts,
+        }
+
+    def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
+        """Return the parameter for a key path such as ``("optimizer", "state", fqn, "exp_avg")``."""
+        if path[0] == "model":
+            return self.parameters.get(str(path[1]))
+        if path[:2] == ("optimizer", "state"):
+            return self.parameters.get(str(path[2]))
+        return None
+
+    def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
+        """Return the ranks that by design have the same plain tensor at ``path``, or None."""
+        parameter = self.parameter_at(path)
+        if parameter is None or is_dtensor(parameter):
+            return None
+        is_shared = path[0] == "model" or self.shares_optimizer_state
+        return self.replicated_ranks if is_shared else None
+
+    def compare_optimizers(self, gather: Callable[[Any], list[Any]]) -> None:
+        """Stop sharing optimizer state if the ranks optimize different parameters. Collective."""
+        optimized = set(map(id, parameters_of(self.optimizer)))
+        layout = zlib.crc32(bytes(id(each) in optimized for each in self.model.parameters()))
+        found = gather([self.shares_optimizer_state, layout])
+        self.shares_optimizer_state = all(found[rank] == [True, layout] for rank in self.replicated_ranks)
+
+    def materialize(self, saved: dict[str, Any]) -> None:
+        """Prune the model as in ``saved``, and give lazy modules the shapes of its placeholders."""
+        prune_like(self.model, saved, self._canonical_fqn)
+        for key, value in self._model_state_dict().items():
+            if is_lazy(value) and isinstance(node := saved.get(self._canonical_fqn(key)), TensorNode):
+                value.materialize(tuple(node.shape))
+
+    def is_distributed_over(self, ranks: int) -> bool:
+        """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
+        meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
+        return self._is_whole_state and ranks in (len(self.replicated_ranks), *meshes)
+
+    def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
+        """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
+
+        ``saved`` has ``TensorNode`` placeholders instead of tensors.
+        """
+        ours, theirs = current["model"], saved["model"]
+        if name := min(ours.keys() ^ theirs.keys(), default=None):
+            return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
+        if current["optimizer_class"] != saved["optimizer_class"]:
+            return f"its optimizer is {saved['optimizer_class']}, not {current['optimizer_class']}"
+        for name, node in theirs.items():
+            shape = list(self.parameters[name].shape) if name in self.parameters else None
+            if isinstance(node, TensorNode) and shape not in (None, node.shape):
+                return f"{name!r} has shape {node.shape} in the checkpoint and {shape} in this model"
+        return None
+
+    def load_model(self, state: dict[str, Any]) -> None:
+        values = self._model_state_dict()  # reuse this dict: load_state_dict needs its _metadata
+        for key, value in values.items():
+            if not is_lazy(value):
+                values[key] = state["model"][self._canonical_fqn(key)]
+        (self._weights or self.model).load_state_dict(values)
+
+    def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
+        """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's.
+
+        ``weights`` has the ``TensorNode`` placeholders of the saved model.
+        """
+        saved = state["optimizer"]
+        theirs = [group["params"] for group in saved["param_groups"]]
+        counts, own_counts = state[GROUP_COUNTS_KEY] or [len(theirs)], self._group_counts()
+        if len(counts) == len(own_counts):
+            missing = _later_groups(theirs, counts, own_counts)
+            for optimizer, later in zip(optimizers_in(self.optimizer), missing, strict=True):
+                self._add_groups(optimizer, later, dict(state[ADDED_PARAMS_KEY] or ()))
+        ours = self._param_group_fqns()
+        if list(map(set, ours)) != list(map(set, theirs)):
+            raise UsageError(
+                f"its optimizer has parameter groups of {list(map(len, theirs))} parameters that differ from "
+                f"this optimizer's {list(map(len, ours))}"
+            )
+        indices = {name: index for index, name in enumerate(name for group in ours for name in group)}
+        groups = [
+            group | {"params": [indices[name] for name in own]}
+            for group, own in zip(saved["param_groups"], ours, strict=True)
+        ]
+        by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
+        converted = {
+            index
+            for name, index in indices.items()
+            if name in weights and f"torch.{weights[name].dtype}" != str(self.parameters[name].dtype)
+        }
+        load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
+
+    def _group_counts(self) -> list[int]:
+        return [len(each.param_groups) for each in optimizers_in(self.optimizer)]
+
+    def _add_groups(self, optimizer: Any, missing: list[list[str]], added: dict[str, bool]) -> None:
+        """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
+        names = {name for group in missing for name in group}
+        if names and names <= added.keys() - {name for group in self._param_group_fqns() for name in group}:
+            restore_groups(optimizer, [[self.parameters[name] for name in group] for group in missing])
+            for name in names:
+                self.parameters[name].requires_grad_(added[name])
+
+    def _model_state_dict(self) -> Any:
+        return self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
+
+    def _param_group_fqns(self) -> list[list[str]]:
+        names = {id(each): name for name, each in reversed(self.parameters.items())}
+        try:
+            return [[names[id(each)] for each in group["params"]] for group in self.optimizer.param_groups]
+        except KeyError:
+            raise UsageError(
+                "the optimizer has a parameter that is not in the model; put all trained parameters in one "
+                "module, and create the optimizer after fully_shard"
+            ) from None
+
+
+def _later_groups(groups: list[list[str]], counts: list[int], skipped: list[int]) -> list[list[list[str]]]:
+    """Divide ``groups`` among optimizers that have ``counts`` of them, and omit each one's first groups."""
+    remaining = iter(groups)
+    return [list(islice(remaining, count))[skip:] for count, skip in zip(counts, skipped, strict=True)]

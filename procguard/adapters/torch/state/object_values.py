@@ -1,0 +1,385 @@
+"""Extends the value encoder to everything that discovery can find. No value makes it fail.
+
+- An object that existed when training began becomes a *reference* to its path in the ``ObjectGraph``.
+- A tensor that shares the memory of one of the model's weights does so again after a resume.
+- A later object is saved with its attributes. A restarted script gets a new one, unless it has one already.
+- Anything else, such as an open file, is *omitted*. The decoder names it.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from procguard.adapters.torch.state import objects
+from procguard.adapters.torch.state.graph import ObjectGraph, join
+from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense
+from procguard.adapters.torch.state.values import (
+    SCALARS,
+    TYPE_KEY,
+    Decoder,
+    Encoder,
+    member_of,
+    tag_of,
+)
+from procguard.arrays.dtensors import is_dtensor
+
+NUMBERS_FROM = 256
+"""A longer list of numbers is stored as an array, which a snapshot copies much faster."""
+_BASES = (OrderedDict, *objects.CONTAINERS)
+REMOVED = {TYPE_KEY: "removed"}
+"""Stands for an attribute that training has deleted."""
+_DROPPED = object()
+
+
+class Unrestorable(Exception):
+    """The restarted script has no value that the saved one could be turned into."""
+
+
+DECODING_ERRORS = (Unrestorable, AttributeError, LookupError, TypeError, ValueError)
+
+
+def omitted(value: Any) -> dict[str, Any]:
+    """A function or class is described by its name, so that the decoder recognizes it in the live state."""
+    name = getattr(value, "__qualname__", "") if callable(value) else ""
+    return {TYPE_KEY: "omitted", "class": type(value).__name__, "name": name if type(name) is str else ""}
+
+
+class ObjectEncoder(Encoder):
+    """Encodes the values of one snapshot. Without ``copies``, the result shares the memory of tensors."""
+
+    depth_max = 12
+    unconverted = SCALARS
+
+    def __init__(self, graph: ObjectGraph, *, copies: bool = False) -> None:
+        self._graph, self._copies = graph, copies
+        self._numbers: dict[int, tuple[int, Any]] = {}
+        """Each object that was encoded, with the number by which later occurrences refer to it."""
+
+    def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
+        kind = type(value)
+        if kind in SCALARS:
+            return value
+        if (path := self._graph.path_of(value)) is not None:
+            return {TYPE_KEY: "reference", "path": path}
+        if id(value) in self._numbers:
+            return {TYPE_KEY: "same", "number": self._numbers[id(value)][0]}
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value)
+        if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufcmMSU":
+            return (
+                value if isinstance(value, np.generic) else (np.array if self._copies else np.asarray)(value)
+            )
+        if kind is list and len(value) > NUMBERS_FROM and {*map(type, value)} in ({int}, {float}):
+            numbers = np.array(value)
+            if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
+                return {TYPE_KEY: "numbers", "items": numbers}
+        encoded = super().encode(value, parents)
+        return copy.copy(encoded) if encoded is value else encoded
+
+    def _tensor(self, tensor: torch.Tensor) -> Any:
+        if not is_dense(tensor):
+            return omitted(tensor)
+        if (path := self._weights.get(_memory_of(tensor))) is not None:
+            return {TYPE_KEY: "weight", "path": path}
+        data = tensor.detach().clone() if self._copies else tensor.detach()
+        if tensor.is_cpu and not (is_dtensor(tensor) or (tensor.requires_grad and tensor.is_leaf)):
+            return data
+        facts = {"device": tensor.device.type, "is_sharded": is_dtensor(tensor)}
+        return {
+            TYPE_KEY: "tensor",
+            "data": data,
+            "is_trained": tensor.requires_grad and tensor.is_leaf,
+        } | facts
+
+    @cached_property
+    def _weights(self) -> dict[object, str]:
+        weights = ((self._graph.object_at(path), path) for path in self._graph.weights)
+        return {_memory_of(each): path for each, path in weights if each is not None and is_dense(each)}
+
+    def encode_instance(self, value: Any, convert: Callable[[Any], Any]) -> Any:
+        record: dict[str, Any] = {TYPE_KEY: "object", "class": objects.class_name(type(value))}
+        if isinstance(value, enum.Enum):
+            return record | {TYPE_KEY: "enum member", "name": value.name, "value": convert(value.value)}
+        base = next((each for each in _BASES if isinstance(value, each)), None)
+        is_part = not objects.is_value(value) and objects.is_part_of(value, None, follows_libraries=False)
+        is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
+        if base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
+            return omitted(value)
+        record["number"] = len(self._numbers)
+        self._numbers[id(value)] = record["number"], value
+        if base is not None:
+            record["items"] = convert(dict(value.items()) if isinstance(value, dict) else list(value))
+        members = objects.members_of(value, with_tensors=True)
+        record["members"] = {key: convert(each) for key, each in members.items()}
+        if declaration := objects.declaration_of(value):
+            record["declared"] = convert(declaration.save())
+        return record
+
+    def unsupported(self, value: Any) -> Any:
+        return omitted(value)
+
+
+class ObjectDecoder(Decoder):
+    """Decodes the values of one snapshot.
+
+    Attributes:
+        lost: the paths of the values that could not be restored.
+    """
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        super().__init__()
+        self.lost: list[str] = []
+        self._graph, self._path = graph, list[str]()
+        self._objects: dict[int, Any] = {}
+        self._in_place = self._is_declared = False
+
+    def attribute(self, path: str, saved: Any, live: Any, *, in_place: bool) -> Any:
+        """Return the value of an attribute, or raise one of ``DECODING_ERRORS``.
+
+        With ``in_place``, a container or tensor in ``live`` is overwritten, since others may refer to it.
+        """
+        outer = self._path, self._in_place, self._is_declared
+        self._path, self._in_place, self._is_declared = [path], in_place, False
+        try:
+            return self.decode(saved, live)
+        finally:
+            self._path, self._in_place, self._is_declared = outer
+
+    def declared(self, path: str, saved: Any, live: Any) -> Any:
+        """Return a state for ``load_state_dict``. It lacks only the values that cannot be restored."""
+        outer = self._path, self._in_place, self._is_declared
+        self._path, self._in_place, self._is_declared = [path], False, True
+        try:
+            return self.decode(saved, live)
+        finally:
+            self._path, self._in_place, self._is_declared = outer
+
+    def load_members(self, path: str, owner: Any, saved: dict[str, Any], replaced: set[str]) -> bool:
+        """Set the members of an object, and return whether all of them were restored.
+
+        ``replaced`` has the keys to which training assigned a new container or tensor.
+        """
+        live = objects.members_of(owner) | objects.members_of(owner, with_tensors=True)
+        is_complete = True
+        # A flag such as ``is_open`` would keep its owner from creating a missing object again.
+        for key in sorted(saved, key=lambda key: _is_flag(key, saved[key])):
+            if not is_complete and _is_flag(key, saved[key]):
+                continue
+            try:
+                if tag_of(saved[key]) == "removed":
+                    objects.remove(owner, key)
+                    continue
+                if tag_of(saved[key]) == "weight" and key.startswith(objects.TENSOR):
+                    getattr(owner, key.removeprefix(objects.TENSOR)).data = self.decode(saved[key], None)
+                    continue
+                value = self.attribute(
+                    join(path, key), saved[key], live.get(key), in_place=key not in replaced
+                )
+                if key not in live or value is not live[key]:
+                    objects.assign(owner, key, value)
+            except DECODING_ERRORS as error:
+                self.lost.append(error.args[0] if isinstance(error, Unrestorable) else join(path, key))
+                is_complete &= live.get(key) is not None
+        return is_complete
+
+    def load_declared(self, path: str, declaration: objects.Declaration, saved: Any) -> None:
+        try:
+            live = declaration.save()
+        except Exception:  # noqa: BLE001  # an object may have no state until it has loaded one
+            live = None
+        try:
+            declaration.load(self.declared(path, saved, live))
+        except Exception as error:  # noqa: BLE001  # the script itself may never call it
+            self.lost.append(f"{path} (loading its state raised {error!r:.200})")
+
+    def decode(self, saved: Any, live: Any) -> Any:
+        if isinstance(saved, torch.Tensor):
+            return self._tensor(saved, live, "cpu")
+        if isinstance(saved, np.ndarray):
+            fits = type(live) is np.ndarray and (live.shape, live.dtype) == (saved.shape, saved.dtype)
+            if self._in_place and fits and live.flags.writeable:
+                live[...] = saved
+                return live
+            return saved.copy()
+        if tag_of(saved) == "rng" and self._is_declared:
+            live = None  # ``load_state_dict`` may compare it with its own
+        value = super().decode(saved, live)
+        if tag_of(saved) in ("reference", "same", "object", "omitted", "container", "unchanged"):
+            return value
+        if self._is_declared and isinstance(value, dict):
+            for key in [key for key, each in value.items() if each is _DROPPED]:
+                del value[key]
+        if (
+            self._in_place
+            and type(live) is type(value)
+            and self._graph.path_of(live) is None
+            and live is not value
+        ):
+            return _refilled(live, value)
+        return copy.copy(value) if value is saved else value
+
+    def decode_item(self, key: Any, saved: Any, live: Any) -> Any:
+        self._path.append(str(key))
+        try:
+            return self.decode(saved, live)
+        except Unrestorable as error:
+            if not self._is_declared:
+                raise
+            self.lost.append(error.args[0])
+            return _DROPPED if isinstance(key, str) else None
+        finally:
+            self._path.pop()
+
+    def decode_instance(self, tag: str, saved: dict[str, Any], live: Any) -> Any:
+        if tag == "numbers":
+            return saved["items"].tolist()
+        if tag == "tensor" and (is_dtensor(saved["data"]) or is_dtensor(live) or not saved["is_sharded"]):
+            tensor = self._tensor(saved["data"], live, saved["device"])
+            return tensor.requires_grad_() if saved["is_trained"] else tensor
+        if tag == "reference" and (found := self._graph.object_at(saved["path"])) is not None:
+            return found
+        if tag == "weight" and (found := self._graph.object_at(saved["path"])) is not None:
+            is_shared = (
+                isinstance(live, torch.Tensor) and is_dense(live) and _memory_of(live) == _memory_of(found)
+            )
+            return live if is_shared else found.detach()
+        if tag == "same" and saved["number"] in self._objects:
+            return self._objects[saved["number"]]
+        if tag == "enum member" and issubclass(kind := self._class(saved, live) or object, enum.Enum):
+            return member_of(kind, saved["name"], self.decode(saved["value"], None))
+        if tag == "object":
+            return self._object(saved, live)
+        if tag == "omitted" and saved["name"] and saved == omitted(live):
+            return live
+        if tag == "container":
+            return self._container_like(live, saved["plain"])
+        if tag == "unchanged" and type(live).__name__ == saved["class"]:
+            return live
+        raise Unrestorable(".".join(self._path))
+
+    def _container_like(self, live: Any, saved: Any) -> Any:
+        """Release 13b36b59 did not store the class of a container."""
+        value = self.decode(saved, live)
+        if type(live) is type(value) or not isinstance(live, type(value)):
+            return value
+        if isinstance(live, tuple):
+            return tuple.__new__(type(live), value) if hasattr(live, "_fields") else type(live)(value)
+        return _refilled(live if self._in_place else copy.copy(live), value)
+
+    def _class(self, saved: dict[str, Any], live: Any) -> type | None:
+        if saved["class"] in (objects.class_name(type(live)), None):
+            return type(live)
+        return self._graph.classes.get(saved["class"]) or objects.loaded_class(saved["class"])
+
+    def _object(self, saved: dict[str, Any], live: Any) -> Any:
+        path, kind = ".".join(self._path), self._class(saved, live)
+        items = None
+        if "items" in saved:  # a read-only container gets its items when it is created
+            twin: Any = live if isinstance(live, objects.CONTAINERS) else ()
+            twin = dict(twin) if isinstance(twin, dict) else list(twin)
+            items = self.decode(saved["items"], twin)
+        # An object from the start of training may still be in use under another name.
+        is_free = self._graph.path_of(live) is None and not any(
+            live is each for each in self._objects.values()
+        )
+        if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):
+            target = live if items is None else _refilled(live, items)
+        elif kind is not None and _can_create(kind):
+            target = _create(kind, items)
+        elif type(live) is kind and not self._graph.is_excluded(live):
+            target = live
+        else:
+            raise Unrestorable(path)
+        self._objects[saved["number"]] = target
+        reported = len(self.lost)
+        self.load_members(path, target, saved["members"], replaced=set())
+        if target is not live and len(self.lost) > reported:  # the script could not use half of an object
+            del self._objects[saved["number"]], self.lost[reported:]
+            raise Unrestorable(path)
+        if "declared" in saved and (declaration := objects.declaration_of(target)):
+            self.load_declared(path, declaration, saved["declared"])
+        return target
+
+    def _tensor(self, saved: torch.Tensor, live: Any, device: str) -> torch.Tensor:
+        fits = isinstance(live, torch.Tensor) and (live.shape, live.dtype) == (saved.shape, saved.dtype)
+        if fits and is_dtensor(live) and not is_dtensor(saved):
+            from torch.distributed.tensor import distribute_tensor
+
+            saved = distribute_tensor(saved, live.device_mesh, live.placements)
+        # A small tensor in a container may be a shared constant, such as an initial best score.
+        is_own = fits and (len(self._path) == 1 or live.numel() > SMALL_NUMEL or live.requires_grad)
+        if (
+            self._in_place
+            and is_own
+            and is_dense(live)
+            and not live.is_inference()
+            and 0 not in live.stride()
+        ):
+            live.detach().copy_(saved)
+            return live
+        return saved.to(live.device if fits and live.device.type == device else device, copy=True)
+
+
+def _memory_of(tensor: torch.Tensor) -> object:
+    if is_dtensor(tensor) or not tensor.numel():
+        return object()
+    return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _is_flag(key: str, saved: Any) -> bool:
+    return type(saved) is bool and key != "training"
+
+
+def _can_create(kind: type) -> bool:
+    """Return whether an instance consists of nothing but its attributes and items."""
+    if issubclass(kind, tuple) or kind in objects.NAMESPACES:
+        return True
+    bases = {each for each in kind.__mro__ if objects.library_of(each) not in (None, "abc", "typing")}
+    return not issubclass(kind, nn.Module) and bases <= {object, *_BASES}
+
+
+def _create(kind: Any, items: Any) -> Any:
+    """The constructor is skipped, because its effects are among the saved attributes."""
+    base: Any = next((each for each in _BASES if issubclass(kind, each)), None)
+    if base is None:
+        return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
+    if base in (tuple, frozenset):
+        return base.__new__(kind, items)
+    return _refilled(base.__new__(kind), items)
+
+
+def _refilled(live: Any, value: Any) -> Any:
+    """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base."""
+    base: Any = next((each for each in (*_BASES, bytearray) if isinstance(live, each)), tuple)
+    if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
+        return value
+    value = copy.copy(value) if value is live else value
+    base.clear(live)
+    if isinstance(live, dict):
+        for key, each in value.items():
+            base.__setitem__(live, key, each)
+    else:
+        (base.update if base is set else base.extend)(live, value)
+    return live
+
+
+def encoded(value: Any) -> Any:
+    """Encode a value that refers to none of the script's objects."""
+    return ObjectEncoder(ObjectGraph({})).encode(value)
+
+
+def decoded(saved: Any, live: Any = None, lost: list[str] | None = None, name: str = "") -> Any:
+    """Undo ``encoded``. The paths of values that cannot be restored are added to ``lost``, after ``name``."""
+    decoder = ObjectDecoder(ObjectGraph({}))
+    decoder.lost = [] if lost is None else lost
+    return decoder.declared(name, saved, live)

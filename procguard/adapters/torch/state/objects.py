@@ -1,0 +1,217 @@
+"""Reads and writes the attributes of arbitrary objects, and decides which objects hold training state."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import enum
+import re
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from types import FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
+from procguard.adapters.torch.state import engines, pruning, rng
+from procguard.adapters.torch.state.values import SCALARS, WRITTEN_AS_TEXT
+
+CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+NAMESPACES = (SimpleNamespace, argparse.Namespace)
+TENSOR = "tensor "
+"""Precedes the name of a parameter or buffer among the members of a module."""
+_VALUES = (*CONTAINERS, *WRITTEN_AS_TEXT, *SCALARS, enum.Enum, bytearray, np.dtype, torch.dtype)
+_ARRAYS = (torch.Tensor, np.ndarray, np.generic)
+_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
+_IGNORED = re.compile(
+    r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time"
+)
+"""Attributes that a framework sets again on its own, and times that mean nothing in another process."""
+
+
+class Declaration(NamedTuple):
+    """The functions with which an object declares its state."""
+
+    save: Callable[[], Any]
+    load: Callable[[Any], object]
+
+
+def is_value(value: Any) -> bool:
+    """Return whether the encoder saves ``value`` as a whole, so that its identity does not matter."""
+    return isinstance(value, (*_VALUES, *_ARRAYS)) or rng.is_generator(value)
+
+
+def is_part_of(value: Any, owner: Any, *, follows_libraries: bool) -> bool:
+    """Return whether the attributes of ``value``, which ``owner`` holds, may be training state."""
+    if isinstance(value, (nn.Module, *NAMESPACES)):
+        return True
+    if isinstance(value, (type, ModuleType, FunctionType)) or not _has_attributes(type(value)):
+        return False
+    package = library_of(type(value))
+    if package is None or dataclasses.is_dataclass(value) or is_dataset(value):
+        return True
+    if package in sys.stdlib_module_names or package == "procguard":
+        return False
+    # The internals of a library's object, such as a logger's open run, belong to the process.
+    return follows_libraries or _has_state_dict(value) or package == library_of(type(owner))
+
+
+def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
+    """Return the attributes and slots of an object. ``with_tensors`` adds those of a module's state dict."""
+    if isinstance(value, nn.Module):
+        return _members_of_module(value, with_tensors)
+    if isinstance(value, torch.optim.Optimizer):  # its state dict holds all of it
+        return {}
+    members = {key: each for key, each in getattr(value, "__dict__", {}).items() if _is_saved(key)}
+    for name, slot in _slots_of(value).items():
+        with suppress(AttributeError):  # the slot is empty
+            members[name] = slot.__get__(value)
+    return members
+
+
+def _members_of_module(module: nn.Module, with_tensors: bool) -> dict[str, Any]:
+    members: dict[str, Any] = {}
+    if not engines.is_wrapper(module):
+        members = {key: each for key, each in vars(module).items() if _is_saved_in_module(key)}
+        views = [
+            key
+            for key, each in members.items()
+            if type(each) not in SCALARS and internals.is_fsdp1_view(each)
+        ]
+        for name in (*pruning.pruned_names(module), *views):
+            members.pop(name, None)  # each forward pass derives it from a parameter
+    if with_tensors:
+        members |= {TENSOR + name: each for name, each in engines.own_local_tensors(module).items()}
+    else:
+        members |= internals.non_persistent_buffers(module)
+    return members | internals.children_of(module)
+
+
+def assign(owner: Any, key: str, value: Any) -> None:
+    """Set a member, without the side effects of ``__setattr__``, and even if the object is read-only."""
+    name = key.removeprefix(TENSOR)
+    if isinstance(owner, nn.Module) and name in internals.buffers_of(owner):
+        internals.buffers_of(owner)[name] = value
+    elif isinstance(owner, nn.Module) and key in internals.children_of(owner):
+        internals.children_of(owner)[key] = value
+    elif isinstance(owner, nn.Module) and (name != key or isinstance(value, nn.Module)):
+        raise AttributeError(f"the module has no {name!r}")
+    elif key in _slots_of(owner):
+        _slots_of(owner)[key].__set__(owner, value)
+    else:
+        vars(owner)[key] = value
+
+
+def remove(owner: Any, key: str) -> None:
+    if key in _slots_of(owner):
+        with suppress(AttributeError):
+            _slots_of(owner)[key].__delete__(owner)
+    elif isinstance(owner, nn.Module) and key in internals.children_of(owner):
+        del internals.children_of(owner)[key]
+    else:
+        vars(owner).pop(key, None)
+
+
+def declaration_of(value: Any) -> Declaration | None:
+    """Return the functions that save and load what the attributes of ``value`` may not reveal."""
+    kind = type(value)
+    if isinstance(value, nn.Module):  # its tensors are members
+        has_extra = kind.get_extra_state is not nn.Module.get_extra_state
+        return Declaration(value.get_extra_state, value.set_extra_state) if has_extra else None
+    if not _has_state_dict(value) or isinstance(value, DataLoader):  # the data position saves a loader
+        return None
+    if isinstance(value, torch.optim.Optimizer):
+        return Declaration(value.state_dict, partial(load_optimizer_state, value))
+    # A library's scheduler is saved by its attributes, so that an edit of the schedule takes effect. Its
+    # streams and samplers are returned to their position by a replay.
+    is_covered = "optimizer" in getattr(value, "__dict__", ()) or isinstance(
+        value, (IterableDataset, Sampler)
+    )
+    if is_covered and _library_of_module(getattr(kind.state_dict, "__module__", "")) is not None:
+        return None
+    return Declaration(value.state_dict, value.load_state_dict)
+
+
+def is_iterated(value: Any) -> bool:
+    """Return whether a state of ``value`` may be a position, at which its next iteration would begin."""
+    return isinstance(value, (IterableDataset, Sampler)) or (
+        hasattr(type(value), "__iter__") and not hasattr(type(value), "__getitem__")
+    )
+
+
+def is_dataset(value: Any) -> bool:
+    if isinstance(value, (*CONTAINERS, nn.Module, Sampler)):
+        return False
+    return isinstance(value, (Dataset, DataLoader)) or (
+        hasattr(type(value), "__getitem__") and hasattr(type(value), "__len__")
+    )
+
+
+def class_name(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def loaded_class(name: str) -> type | None:
+    """Return the class that ``class_name`` gave this name, if its module is loaded. Imports nothing."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for each in path.split("."):
+        found = getattr(found, "__dict__", {}).get(each)
+    return found if isinstance(found, type) else None
+
+
+def library_of(kind: type) -> str | None:
+    """Return the installed package that defines a class, or None if it belongs to the script."""
+    return _library_of_module(kind.__module__)
+
+
+@cache
+def _library_of_module(module: str) -> str | None:
+    package, file = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
+    is_installed = "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
+    is_library = is_installed or package in sys.stdlib_module_names or package == "procguard"
+    return package if is_library and package != "__main__" else None
+
+
+def _has_state_dict(value: Any) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def _has_attributes(kind: type) -> bool:
+    return bool(kind.__dictoffset__ or hasattr(kind, "__slots__"))
+
+
+def _slots_of(value: Any) -> dict[str, Any]:
+    kind: type = type(value)
+    return _slots_of_class(kind)
+
+
+@cache
+def _slots_of_class(kind: type) -> dict[str, Any]:
+    return {
+        name: slot
+        for base in kind.__mro__
+        if "__slots__" in vars(base)
+        for name, slot in vars(base).items()
+        if isinstance(slot, MemberDescriptorType)
+    }
+
+
+@cache
+def _is_saved(key: object) -> bool:
+    return isinstance(key, str) and not _IGNORED.fullmatch(key)
+
+
+@cache
+def _is_saved_in_module(key: str) -> bool:
+    return key not in _MODULE_INTERNALS and _is_saved(key)

@@ -1,0 +1,156 @@
+"""The global RNG state of Python, NumPy and PyTorch, and that of the generators which a script creates."""
+
+from __future__ import annotations
+
+import ctypes
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.seeding import derived_seed, seed_all
+
+MT19937_BYTES = 625 * 4
+"""The size of NumPy's 624 words of state and its position in them."""
+DEVICE_KEYS = ("cuda", "devices")
+"""The entries for the current CUDA device, and for all devices of the accelerator by their index."""
+_GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+
+
+def generator_state() -> dict[str, Any]:
+    return compact(_state_with(np.random.get_state(legacy=False)))
+
+
+def compact(state: dict[str, Any]) -> dict[str, Any]:
+    """A snapshot copies one array much faster than the 625 numbers of Python's generator."""
+    state["python"]["words"] = np.asarray(state["python"]["words"], dtype=np.int64)
+    return state
+
+
+def _state_with(numpy: Any) -> dict[str, Any]:
+    version, words, gauss = random.getstate()
+    state = {
+        "python": {"version": version, "words": words, "gauss": gauss},
+        "numpy": numpy,
+        "torch": torch.get_rng_state(),
+    }
+    if torch.cuda.is_initialized():
+        state["cuda"] = torch.cuda.get_rng_state()
+    # A model can span several devices. Reading a device's RNG state does not create a context on it.
+    if (module := _accelerator()) is not None and (module is not torch.cuda or module.device_count() > 1):
+        state["devices"] = [module.get_rng_state(index) for index in range(module.device_count())]
+    return state
+
+
+class FrequentReader:
+    """Reads the RNG states in every step. NumPy's is slow to copy, so it is reused until it changes."""
+
+    def __init__(self) -> None:
+        self._memory = b""
+        self._numpy: Any = None
+
+    def read(self) -> dict[str, Any]:
+        bits = np.random.get_bit_generator() if hasattr(np.random, "get_bit_generator") else None
+        memory = b""
+        if type(bits) is np.random.MT19937:
+            memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES)
+        # Drawing a cached normal value does not advance the bit generator.
+        if not memory or memory != self._memory or self._numpy["has_gauss"]:
+            self._memory, self._numpy = memory, np.random.get_state(legacy=False)
+        return _state_with(self._numpy)
+
+    def restore(self, state: dict[str, Any]) -> None:
+        self._memory = b""
+        restore_generators(state, 0)
+
+
+def restore_generators(state: dict[str, Any] | None, step: int) -> None:
+    """Restore the RNG states that ``generator_state`` returned.
+
+    ``state`` is None if the checkpoint has no RNG states for this rank. The generators are then reseeded from
+    ``step``, so that this rank does not repeat the random numbers from the start of training. Borrowing
+    another rank's states would give both ranks the same numbers.
+    """
+    if state is None:
+        seed_all(derived_seed(int(torch.randint(2**31, (), device="cpu")), step))
+        return
+    python = state["python"]
+    random.setstate((python["version"], tuple(map(int, python["words"])), python["gauss"]))
+    np.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"])
+    if (module := _accelerator()) is not None:
+        for index, each in enumerate(state.get("devices", ())[: module.device_count()]):
+            module.set_rng_state(each, index)
+    # The rank may now use a device with another index.
+    if "cuda" in state and torch.cuda.is_initialized():
+        torch.cuda.set_rng_state(state["cuda"])
+
+
+@contextmanager
+def preserved() -> Iterator[None]:
+    """Undo whatever the block draws, for calls of the script's code that a plain run would not make."""
+    state = generator_state()
+    try:
+        yield
+    finally:
+        restore_generators(state, 0)
+
+
+def _accelerator() -> Any:
+    """Return the module of the device type that this process has used, such as ``torch.cuda``, or None."""
+    for module in _device_modules():
+        if module.is_initialized():
+            return module
+    return None
+
+
+@cache
+def _device_modules() -> list[Any]:
+    names = dict.fromkeys(("cuda", "xpu", internals.custom_device_type()))
+    modules = [getattr(torch, name, None) for name in names]
+    return [each for each in modules if hasattr(each, "is_initialized") and hasattr(each, "get_rng_state")]
+
+
+# --- generators that the script has created ---------------------------------------------------------
+
+
+def is_generator(value: Any) -> bool:
+    return isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom)
+
+
+def state_of(generator: Any) -> dict[str, Any]:
+    if isinstance(generator, torch.Generator):
+        return {"kind": f"torch {generator.device.type}", "state": generator.get_state()}
+    if isinstance(generator, random.Random):
+        version, words, gauss = generator.getstate()
+        return {"kind": "python", "state": [version, np.array(words, dtype=np.int64), gauss]}
+    if isinstance(generator, np.random.RandomState):
+        return {"kind": "numpy legacy", "state": generator.get_state(legacy=False)}
+    return {"kind": "numpy", "state": generator.bit_generator.state}
+
+
+def restored(saved: dict[str, Any], live: Any) -> Any:
+    """Return a generator with the result of ``state_of``. That is ``live``, if it has the right kind."""
+    kind, state = saved["kind"], saved["state"]
+    if kind.startswith("torch"):
+        live = live if isinstance(live, torch.Generator) else torch.Generator(kind.split()[1])
+        live.set_state(state.cpu())
+    elif kind == "python":
+        live = live if isinstance(live, random.Random) else random.Random()
+        live.setstate((state[0], tuple(state[1].tolist()), state[2]))
+    elif kind == "numpy legacy":
+        live = live if isinstance(live, np.random.RandomState) else np.random.RandomState()
+        live.set_state(state)
+    else:
+        bits = {each.__name__: each for each in np.random.BitGenerator.__subclasses__()}[
+            state["bit_generator"]
+        ]
+        fits = isinstance(live, np.random.Generator) and type(live.bit_generator) is bits
+        live = live if fits else np.random.Generator(bits())
+        live.bit_generator.state = state
+    return live

@@ -1,0 +1,142 @@
+"""Detects whether a value has changed. It reads all of the value, because a sample could miss a change."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.parameter import is_lazy
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.digests import digests
+from procguard.adapters.torch.state.graph import (
+    DATA_ITEMS_MAX,
+    ITEMS_MAX,
+    NESTING_MAX,
+    ObjectGraph,
+    getter_of,
+)
+from procguard.adapters.torch.state.values import SCALARS
+from procguard.arrays.dtensors import local
+
+SMALL_NUMEL, SAMPLED_ITEMS = 256, 64
+FLAT_ITEMS_MAX = 1 << 20
+"""The longest container of scalars that is compared. The limits of ``graph`` apply to other containers."""
+VISITS_MAX = 100_000
+DATA_BYTES_MAX, DATA_KEYS_MAX = 16 << 20, 1024
+"""A larger array or dictionary in a dataset holds its samples or a cache."""
+
+
+class TooLarge(Exception):
+    """Comparing the value in each snapshot would take too long."""
+
+
+class Identity:
+    """Equal only for the same object."""
+
+    def __init__(self, value: Any) -> None:
+        self._get: Callable[[], Any] = getter_of(value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Identity) and self._get() is other._get() is not None
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def signature(value: Any, graph: ObjectGraph, *, is_data: bool = False) -> Any:
+    """Return something that compares equal for as long as ``value`` is unchanged. Raises ``TooLarge``.
+
+    The objects in ``value`` count by their identity, because their members are compared separately.
+    """
+    return _Signer(graph, is_data).sign(value, 0)
+
+
+def partial_signature(value: Any, graph: ObjectGraph) -> Any:
+    """For a value that is too large, return something that reveals many changes, but proves no equality."""
+    if isinstance(value, torch.Tensor):
+        return value.shape, None if value.is_inference() else internals.version_of(value)
+    if not isinstance(value, objects.CONTAINERS):
+        return getattr(value, "shape", None)
+    with suppress(TooLarge, RuntimeError):
+        return len(value), signature(list(islice(value, SAMPLED_ITEMS)), graph, is_data=True)
+    return len(value)
+
+
+def tensor_signature(tensor: torch.Tensor) -> Any:
+    return digests([tensor])[0] if is_dense(tensor) else Identity(tensor)
+
+
+class _Signer:
+    def __init__(self, graph: ObjectGraph, is_data: bool) -> None:
+        self._graph, self._is_data = graph, is_data
+        self._visits_left, self._bytes_left = VISITS_MAX, DATA_BYTES_MAX if is_data else math.inf
+
+    def sign(self, value: Any, nesting: int) -> Any:
+        kind = type(value)
+        if kind in SCALARS:
+            return kind, math.nan if kind is float and math.isnan(value) else value
+        if (path := self._graph.path_of(value)) is not None:
+            return path
+        if isinstance(value, objects.CONTAINERS):
+            return self._container(value, nesting)
+        if rng.is_generator(value):
+            return object()  # never equal, because an unseeded generator starts elsewhere after a restart
+        if isinstance(value, torch.Tensor):
+            if not (self._is_data or nesting) and value.numel() <= SMALL_NUMEL and is_dense(value):
+                return object()  # saving it costs less than waiting for its device
+            self._read(value.numel() * value.element_size())
+            return tensor_signature(value)
+        if isinstance(value, (np.ndarray, np.generic)) and not value.dtype.hasobject:
+            self._read(value.nbytes)
+            return (
+                value.shape,
+                value.dtype,
+                digests([_bytes_of(value)]),
+            )
+        if isinstance(value, np.ndarray):
+            return self._container(value.reshape(-1).tolist() if value.size <= ITEMS_MAX else value, nesting)
+        if isinstance(value, enum.Enum) or not objects.is_value(value):
+            return Identity(value)
+        return kind, bytes(value) if kind is bytearray else repr(value)
+
+    def _container(self, value: Any, nesting: int) -> Any:
+        is_mapping = isinstance(value, dict)
+        if len(value) > (DATA_KEYS_MAX if is_mapping and self._is_data else FLAT_ITEMS_MAX):
+            raise TooLarge
+        items = [*value, *value.values()] if is_mapping else list(value)
+        if not {*map(type, items)} <= SCALARS:
+            self._visits_left -= len(items)
+            limit = DATA_ITEMS_MAX if self._is_data else ITEMS_MAX
+            if len(value) > limit or self._visits_left < 0 or nesting >= NESTING_MAX:
+                raise TooLarge
+            items = [self.sign(each, nesting + 1) for each in items]
+        if type(value) not in objects.CONTAINERS:  # a subclass can have attributes too
+            items.append(self._container(objects.members_of(value), nesting + 1))
+        return type(value), items
+
+    def _read(self, count: int) -> None:
+        self._bytes_left -= count
+        if self._bytes_left < 0:
+            raise TooLarge
+
+
+def _bytes_of(array: Any) -> torch.Tensor:
+    return torch.from_numpy(np.require(array, requirements=["C", "W"]).reshape(-1).view(np.uint8))
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Return whether a snapshot can hold a tensor."""
+    if is_lazy(tensor):
+        return False
+    data = local(tensor)
+    is_special = data.layout is not torch.strided or data.is_quantized or data.is_meta or data.is_nested
+    if is_special or hasattr(tensor, "ds_tensor") or type(data) not in (torch.Tensor, torch.nn.Parameter):
+        return False
+    return not data.numel() or bool(data.untyped_storage().nbytes())  # FSDP frees gathered weights

@@ -1,0 +1,44 @@
+"""The parameters that training has frozen or unfrozen."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from torch import nn
+
+from procguard.adapters.torch.state.model import ParameterNames
+
+
+class TrainableRecord(TypedDict):
+    requires_grad: dict[str, bool]
+    """By the name of each parameter whose flag has changed since training began."""
+
+
+class Trainable:
+    """The other flags are left to the restarted script, which may have been edited."""
+
+    record_type = TrainableRecord
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model, self._names = model, ParameterNames(model)
+        self._parameters = list(model.parameters())
+        self._initial = [each.requires_grad for each in self._parameters]
+        self._changed: set[int] = set()
+
+    def save(self) -> TrainableRecord:
+        flags = zip(self._parameters, self._initial, strict=True)
+        self._changed.update(id(each) for each, initial in flags if each.requires_grad != initial)
+        named = self._model.named_parameters() if self._changed else ()
+        changed = {
+            self._names.of(key): each.requires_grad for key, each in named if id(each) in self._changed
+        }
+        return TrainableRecord(requires_grad=changed)
+
+    def load(self, record: TrainableRecord) -> list[str]:
+        flags = record["requires_grad"]
+        for key, parameter in self._model.named_parameters():
+            if (flag := flags.get(self._names.of(key))) is not None:
+                self._changed.add(id(parameter))
+                if parameter.requires_grad != flag:
+                    parameter.requires_grad_(flag)
+        return []

@@ -1,0 +1,45 @@
+"""Reduces an array's memory to sums, many times faster than a hash function could read it.
+
+The memory is viewed as a matrix of 64-bit words with ``ROW_BYTES`` per row, and all sums are modulo 2**64.
+Plain row and column sums are equal for many block masks and permutations. A *weighted* row sum gives each
+word and its upper half a pseudorandom weight. Whatever the change to a row, only one choice of weights in
+2**33 would miss it. Without the upper halves, changes to the highest bits would overflow and cancel.
+"""
+
+from __future__ import annotations
+
+import sys
+from hashlib import shake_256
+
+WORD_BYTES = 8
+ROW_BYTES = 4 << 10
+BLOCK_ROWS = 64
+"""Rows are summed in blocks of this size, which fit in the CPU cache."""
+HALF_BITS = 32
+WEIGHTS = shake_256(b"procguard state checksum").digest(2 * ROW_BYTES)
+"""Two rows of little-endian words: the weights of a row's words, and those of their upper halves."""
+
+
+def row_and_column_sums(memory: memoryview, weights: bytes = b"") -> bytes:
+    """Return any weighted row sums, the row sums, the column sums and the bytes after the last whole row."""
+    rows, rest = divmod(len(memory), ROW_BYTES)
+    tail = bytes(memory[len(memory) - rest :])
+    if not rows:
+        return tail
+    numpy = sys.modules["numpy"]  # already imported if an array exists
+    words = numpy.frombuffer(memory, "<i8", rows * ROW_BYTES // 8).reshape(rows, -1)
+    of_rows, of_columns = numpy.empty(rows, "<i8"), numpy.zeros(words.shape[1], "<i8")
+    weighted = numpy.zeros(rows if weights else 0, "<i8")
+    halves = numpy.empty_like(words[:BLOCK_ROWS])
+    of_words, of_halves = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)
+    for start in range(0, rows, BLOCK_ROWS):
+        piece = words[start : start + BLOCK_ROWS]
+        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
+        of_columns += numpy.add.reduce(piece, axis=0)
+        if weights:
+            its_sums = weighted[start : start + BLOCK_ROWS]
+            its_sums += numpy.einsum("ij,j->i", piece, of_words)
+            its_sums += numpy.einsum(
+                "ij,j->i", numpy.right_shift(piece, HALF_BITS, out=halves[: len(piece)]), of_halves
+            )
+    return b"".join((weighted.tobytes(), of_rows.tobytes(), of_columns.tobytes(), tail))
