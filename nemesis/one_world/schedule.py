@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 
 from nemesis.layout import Layout
-from nemesis.plan import Feature, Limitation, Plan, Settings
+from nemesis.plan import Feature, Plan, Settings
 
 CHECKPOINTER, TRANSFORMERS, LIGHTNING = "world_loop", "world_transformers", "world_lightning"
 FRAMEWORKS = {TRANSFORMERS: "transformers", LIGHTNING: "lightning"}
@@ -28,9 +28,6 @@ SCENARIOS: tuple[tuple[str, Layout, str, set[Feature]], ...] = (
     (CHECKPOINTER, THREE, "term-host term-other", {Feature.SPARE}),
 )
 """Consecutive seeds cycle through these, each with its own order and timing."""
-INEXACT_DDP = Limitation(
-    "a Checkpointer with more than two DDP ranks does not resume bit for bit", "differ from torchrun's"
-)
 
 
 def make_world_plan(seed: int, settings: Settings) -> Plan:
@@ -39,5 +36,4 @@ def make_world_plan(seed: int, settings: Settings) -> Plan:
     faults = Random(f"one world {seed}").sample(names.split(), 2)
     mode = Feature.AUTO_PREPARE if script in FRAMEWORKS else Feature.CHECKPOINTER
     needed = frozenset({Feature.ONE_WORLD, Feature.NODE_LOSS, mode, *features})
-    limitation = INEXACT_DDP if script == CHECKPOINTER and not layout.fsdp else None
-    return Plan(seed, layout, ("+".join(faults),), needed, replace(settings, script=script), limitation)
+    return Plan(seed, layout, ("+".join(faults),), needed, replace(settings, script=script))

@@ -108,11 +108,11 @@ class Copy:
                 if device.type != "cuda":
                     internals.copy_all(targets, sources)
                     continue
-                with torch.cuda.stream(stream := _side_stream(device)):
+                with torch.cuda.stream(stream := side_stream(device)):
                     stream.wait_event(self._events[device])
                     internals.copy_all(targets, sources, non_blocking=True)
         for device in self._events:
-            _side_stream(device).synchronize()
+            side_stream(device).synchronize()
 
 
 class Versions:
@@ -127,5 +127,5 @@ class Versions:
 
 
 @cache
-def _side_stream(device: torch.device) -> Any:
+def side_stream(device: torch.device) -> Any:
     return torch.cuda.Stream(device)

@@ -115,8 +115,8 @@ class Checkpointer:
     def wait(self) -> None:
         """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
 
-        Call it before you change parameters or optimizer state through ``.data``. ProcGuard cannot detect
-        such changes, so they could corrupt a snapshot that is still being copied.
+        Only the copy from a GPU continues after ``end_step``. A change of the weights during that copy
+        discards the snapshot, unless you call this method first.
         """
         self._session.wait()
 

@@ -15,6 +15,7 @@ from procguard.arrays.sums import HALF_BITS, ROW_BYTES, WEIGHTS, WORD_BYTES
 DIGEST_BYTES = 16
 BLOCK_ROWS = 128
 """A block of rows stays in the CPU cache while it is read twice."""
+UPLOADED_BYTES = 8192 * ROW_BYTES
 _OF_WORDS, _OF_HALVES = np.frombuffer(WEIGHTS, "<i8").reshape(2, -1)
 
 
@@ -27,6 +28,15 @@ def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     on_device = [each for each in data if not each.is_cpu]
     of_devices = iter(_device_sums(on_device) if on_device else ())
     return [_hash(each, _host_sums(each) if each.is_cpu else next(of_devices)) for each in data]
+
+
+def digest_on(device: torch.device, tensor: torch.Tensor) -> bytes:
+    """Return the digest of a contiguous host tensor, computed on a device a piece at a time.
+
+    A GPU reads pinned memory several times faster than a CPU core computes these sums.
+    """
+    pieces = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).split(UPLOADED_BYTES)
+    return _hash(tensor, b"".join(_device_sums([each.to(device, non_blocking=True)])[0] for each in pieces))
 
 
 def _host_sums(tensor: torch.Tensor) -> bytes:
