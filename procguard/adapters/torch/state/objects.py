@@ -34,7 +34,7 @@ _ARRAYS = (torch.Tensor, np.ndarray, np.generic)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _IGNORED = re.compile(
     r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
-    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time|_initialize_hook|_load_hook"
 )
 """Attributes that a framework sets again on its own, and times that mean nothing in another process."""
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import zlib
 from functools import lru_cache
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
@@ -93,7 +94,7 @@ class GeneratorOrder:
                 "and either a schedule or a size"
             )
         self._seed, self._starts = seed, None
-        if isinstance(extent, SupportsIndex):
+        if isinstance(extent, (int, np.integer)):
             self._size = int(extent)
         else:
             self._size, self._starts = extent.order.dataset_size, EpochStarts(extent)
