@@ -54,12 +54,19 @@ class _Watch:
     """What is known about the members of one object."""
 
     node: Node
+    declares: bool = False
     initial: dict[str, Any] = field(default_factory=dict)
     """Each member's signature when training began."""
     scalars: dict[str, Any] = field(default_factory=dict)
     identities: dict[str, int] = field(default_factory=dict)
     changed: set[str] = field(default_factory=set)
     """A member that has changed once is saved from then on, and is no longer compared."""
+
+    def is_original(self, key: str, value: Any) -> bool:
+        """Return False if training has assigned another object. A scalar has no identity to keep."""
+        return (
+            type(value) in SCALARS or key.startswith(objects.TENSOR) or id(value) == self.identities.get(key)
+        )
 
 
 class Attributes:
@@ -90,8 +97,13 @@ class Attributes:
         self._unexamined = list(self.graph.unexamined)
         root = Node(ROOTS, lambda: self, is_data=False, with_tensors=False)
         self._watches = {node.path: _Watch(node) for node in (root, *self.graph.nodes.values())}
+        self._homes: dict[int, tuple[str, str]] = {}
+        """The first owner and key of each container and tensor when training began, by its ID."""
         for watch, owner, members in self._members():
+            watch.declares = owner is not None and objects.declaration_of(owner) is not None
             for key, value in members.items():
+                if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
+                    self._homes.setdefault(id(value), (watch.node.path, key))
                 watch.initial[key] = self._signature(watch.node, key, value)
                 watch.identities[key] = id(value)
                 if type(value) in SCALARS:
@@ -107,15 +119,20 @@ class Attributes:
     def save(self) -> AttributesRecord:
         """Return the declared state and the changed members. The record shares the memory of tensors."""
         self.find_changes()
-        return self._record(lambda node, value, has_changed: has_changed, copies=False, declared=True)
+        watches = [each for each in self._watches.values() if each.changed or each.declares]
+        return self._record(
+            lambda node, value, has_changed: has_changed, watches, copies=False, declared=True
+        )
 
     def layout(self) -> AttributesRecord:
         """Return a record with all members, from which a reader learns how their tensors are sharded."""
-        return self._record(lambda node, value, has_changed: not node.is_data, copies=False, declared=True)
+        return self._record(
+            lambda node, *_: not node.is_data, self._watches.values(), copies=False, declared=True
+        )
 
     def capture(self, selector: Selector, *, declared: bool) -> AttributesRecord:
         """Return a copy of some members, changed or not. ``changed_part`` prepares it for a snapshot."""
-        return self._record(selector, copies=True, declared=declared)
+        return self._record(selector, self._watches.values(), copies=True, declared=declared)
 
     def changed_part(self, record: AttributesRecord) -> AttributesRecord:
         """Drop the members of an earlier ``capture`` that a restarted script will have anyway."""
@@ -136,9 +153,11 @@ class Attributes:
                 if watch.initial.get(key, _MISSING) != self._signature(watch.node, key, value):
                     changed.add(key)
 
-    def _members(self) -> Iterator[tuple[_Watch, Any, dict[str, Any]]]:
-        for path, watch in self._watches.items():
-            if path == ROOTS:
+    def _members(
+        self, watches: Iterable[_Watch] | None = None
+    ) -> Iterator[tuple[_Watch, Any, dict[str, Any]]]:
+        for watch in self._watches.values() if watches is None else watches:
+            if watch.node.path == ROOTS:
                 yield watch, None, dict(self._roots())
             elif (owner := watch.node.get()) is not None:
                 yield watch, owner, objects.members_of(owner, with_tensors=watch.node.with_tensors)
@@ -151,31 +170,36 @@ class Attributes:
         except (TooLarge, RuntimeError):  # the latter if another thread changes the value
             return _TOO_LARGE, id(value), partial_signature(value, self.graph)
 
-    def _record(self, selector: Selector, *, copies: bool, declared: bool) -> AttributesRecord:
+    def _record(
+        self, selector: Selector, watches: Iterable[_Watch], *, copies: bool, declared: bool
+    ) -> AttributesRecord:
         record, encoder = empty_record(), ObjectEncoder(self.graph, copies=copies)
-        homes: dict[int, tuple[str, str]] = {}
-        assigned: list[tuple[_Watch, str, Any]] = []
-        for watch, owner, members in self._members():
-            path, saved = watch.node.path, dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
+        new_homes: dict[int, tuple[str, str]] = {}
+        for watch, owner, members in self._members(watches):
+            path = watch.node.path
+            saved: dict[str, Any] = dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
             for key, value in members.items():
-                is_original = type(value) in SCALARS or key.startswith(objects.TENSOR)
-                is_original = is_original or id(value) == watch.identities.get(key)
-                if is_original and _is_mutable(value):
-                    homes.setdefault(id(value), (path, key))
-                if selector(watch.node, value, key in watch.changed) and not watch.node.ignores(value):
+                if not selector(watch.node, value, key in watch.changed) or watch.node.ignores(value):
+                    continue
+                home = path, key
+                if not watch.is_original(key, value):
+                    record["replaced"].setdefault(path, []).append(key)
+                    if _is_mutable(value) and path != ROOTS:
+                        home = self._home_of(value) or new_homes.setdefault(id(value), home)
+                if home == (path, key):
                     saved[key] = self._encode(encoder, watch, key, value)
-                    if not is_original:
-                        assigned.append((watch, key, value))
+                else:
+                    saved[key] = {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
             if saved:
                 record["members"][path] = saved
-            if declared and (state := self._declared_state(encoder, owner)) is not None:
+            if declared and watch.declares and (state := self._declared_state(encoder, owner)) is not None:
                 record["declared"][path] = state
-        for watch, key, value in assigned:
-            place = watch.node.path, key
-            record["replaced"].setdefault(place[0], []).append(key)
-            if _is_mutable(value) and (home := homes.setdefault(id(value), place)) != place:
-                record["members"][place[0]][key] = {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
         return record
+
+    def _home_of(self, value: Any) -> tuple[str, str] | None:
+        """Return the attribute that has held ``value`` since training began, if there is one."""
+        home = self._homes.get(id(value))
+        return home if home and _member(self.graph.object_at(home[0]), home[1], None) is value else None
 
     def _encode(self, encoder: ObjectEncoder, watch: _Watch, key: str, value: Any) -> Any:
         if type(value) in SCALARS:
