@@ -112,3 +112,19 @@ def test_checkpoint_hooks_and_state_dicts_with_side_effects_change_nothing_under
     with auto_prepared(tmp_path):
         assert result_of(script, Noisy, None) == expected
     assert set(calls) == {"save"}
+
+
+def test_a_save_hook_that_overwrites_the_weights_changes_nothing_under_auto_prepare(tmp_path, caplog):
+    class Overwrites(lightning.Callback):
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            for each in checkpoint["state_dict"].values():
+                each.mul_(0.5)
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            pass
+
+    script = partial(frameworks.with_lightning, callbacks=[Overwrites()])
+    expected = result_of(script, habits.Usual, None)
+    with auto_prepared(tmp_path):
+        assert result_of(script, habits.Usual, None) == expected
+    assert caplog.text.count("on_save_checkpoint of Overwrites changes the weights") == 1

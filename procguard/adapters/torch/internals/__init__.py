@@ -59,6 +59,8 @@ version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 """Returns a counter that in-place operations on a tensor increment."""
 buffers_of: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """Returns a module's own buffers by name, without the cost of ``Module.__getattr__``."""
+base_of: Callable[[torch.Tensor], Any] = attrgetter("_base")
+"""Returns the tensor of which a tensor is a view, or None."""
 children_of: Callable[[Any], dict[str, Any]] = attrgetter("_modules")
 own_parameters_of: Callable[[Any], dict[str, Any]] = attrgetter("_parameters")
 
@@ -133,6 +135,13 @@ def pruned_names(module: Any) -> list[str]:
     """Return the names under which ``torch.nn.utils.prune`` computes a module's masked parameters."""
     hooks = module._forward_pre_hooks.values()
     return [each._tensor_name for each in hooks if isinstance(each, BasePruningMethod)]
+
+
+def is_optimizer_key(name: str) -> bool:
+    """Return whether an optimizer's attribute is in its state dict, or is PyTorch's own bookkeeping."""
+    return name in ("state", "param_groups", "defaults", "step") or name.startswith(
+        ("_optimizer_", "_opt_called", "_zero_grad_", "_warned_", "_step_")
+    )
 
 
 def custom_device_type() -> str:

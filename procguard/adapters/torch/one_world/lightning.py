@@ -25,7 +25,9 @@ from procguard.adapters.torch.state.data.position import DataPosition, for_other
 from procguard.adapters.torch.state.data.records import PositionRecord
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
+from procguard.adapters.torch.state.objects import assign, members_of
 from procguard.adapters.torch.state.rng import generator_state, restore_generators
+from procguard.adapters.torch.state.side_effects import AttributeBackup
 from procguard.client.progress import report_progress
 from procguard.snapshots.state_keys import LOOP_PART
 from procguard.system.logs import once_per_console
@@ -74,6 +76,8 @@ class LoopRecord(TypedDict):
     should_stop: bool
     loaders_created: tuple[int, Any]
     """The epoch in which the script created its loaders, and the RNG state at that time."""
+    numbers_before_loaders: list[dict[str, Any]]
+    """Those of the module and the data module at that time. ``train_dataloader`` may count its calls."""
     skipped: int
     """The batches of this epoch that ``ckpt_path`` has left out."""
     position: PositionRecord | None
@@ -98,6 +102,7 @@ class _Loop:
         self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._position = DataPosition(report_progress)
         self._loaders_created: tuple[int, Any] = 0, None
+        self._numbers_before_loaders: list[dict[str, Any]] = []
         self._skipped = self._total_batches = 0
         self._sums: dict[str, Any] = {}
         """The saved sums of ``self.log(on_epoch=True)``, until the module logs each name again."""
@@ -122,10 +127,20 @@ class _Loop:
             original()
             return
         self._loaders_created = self._trainer.current_epoch, generator_state()
+        self._numbers_before_loaders = [
+            {key: each for key, each in members_of(owner).items() if type(each) in (int, float)}
+            for owner in self._loader_owners
+        ]
         self._position.begin_epoch()
         with self._position.fetching():
             original()
         self._position.keep_only(lambda tracker: not tracker.total or tracker.loader() in self._loaders)
+
+    @property
+    def _loader_owners(self) -> list[Any]:
+        return [
+            each for each in (self._trainer.lightning_module, self._trainer.datamodule) if each is not None
+        ]
 
     @property
     def _loaders(self) -> list[Any]:
@@ -163,6 +178,7 @@ class _Loop:
             "datamodule": trainer.datamodule,
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "precision": trainer.precision_plugin,
+            "model averager": getattr(trainer.strategy, "_model_averager", None),
             "metrics": trainer._logger_connector,
             **{f"scheduler {index}": config.scheduler for index, config in configs},
             **named_by_class(callbacks),
@@ -182,6 +198,7 @@ class _Loop:
             "progress": self._fit.state_dict() | {"state_dict": {}},
             "should_stop": bool(trainer.should_stop),
             "loaders_created": self._loaders_created,
+            "numbers_before_loaders": self._numbers_before_loaders,
             "skipped": self._skipped,
             "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
             "ranks": trainer.world_size,
@@ -217,7 +234,12 @@ class _Loop:
         progress = self._fit.epoch_progress.current
         now, progress.processed, self._fit._combined_loader = progress.processed, epoch, None
         restore_generators(rng_state, 0)
+        backup = AttributeBackup(self._loader_owners)
+        for owner, numbers in zip(self._loader_owners, self._saved["numbers_before_loaders"], strict=False):
+            for key, value in numbers.items():
+                assign(owner, key, value)
         self._fit.setup_data()
+        backup.restore(only_scalars=True)
         progress.processed = now
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:

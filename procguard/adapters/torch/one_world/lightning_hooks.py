@@ -6,12 +6,16 @@ import logging
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any, TypedDict
 
-from procguard.adapters.torch.state.engines import engine_state
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.one_world.trainer_session import named_by_class
+from procguard.adapters.torch.state.engines import engine_state, local_tensors
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.adapters.torch.state.optimizers import is_sharded
+from procguard.adapters.torch.state.side_effects import AttributeBackup, TensorBackup
 from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import is_dtensor
 from procguard.system.logs import once_per_console
@@ -33,7 +37,8 @@ class CheckpointHooks:
     """Calls the hooks with a checkpoint like Lightning's own, which shares the memory of the live state.
 
     A save hook without a load hook adds nothing that a resume could use. It typically exports a file, which
-    must not happen in every snapshot, so it is never called.
+    must not happen in every snapshot, so it is never called. What the others do to the training state is
+    undone.
     """
 
     record_type = HooksRecord
@@ -42,24 +47,46 @@ class CheckpointHooks:
         self._trainer = trainer
         self._package = sys.modules[_package_of(trainer)]
         self._failed: list[str] = []
+        self._is_first_call = True
 
     def save(self) -> HooksRecord:
-        hooks = [(name, hook) for name, hook in self._hooks(SAVE) if name not in self._failed]
+        hooks = [(name, owner) for name, owner in self._owners() if name not in self._failed]
         if not hooks:
             return HooksRecord(checkpoint=None, failed=self._failed)
+        attributes = AttributeBackup([self._trainer.lightning_module, *(owner for _, owner in hooks)])
+        tensors, self._is_first_call = self._back_up(is_rare=self._is_first_call), False
         checkpoint = self._checkpoint()
         originals = dict(_objects_in(checkpoint))  # keeps them alive, so that their IDs stay unique
         paths = {id(each): path for path, each in originals.items()}
-        for name, hook in hooks:
+        for name, owner in hooks:
             try:
-                hook(checkpoint)
+                self._call(owner, SAVE, checkpoint)
             except Exception as error:  # noqa: BLE001  # a plain run might never call this hook
                 _log.warning("%s.%s raised %r, so snapshots lack its state", name, SAVE, error)
                 self._failed.append(name)
-        shortened = _mapped(
-            checkpoint, lambda each: {SAME_KEY: paths[id(each)]} if id(each) in paths else each
+        saved = encoded(
+            _mapped(checkpoint, lambda each: {SAME_KEY: paths[id(each)]} if id(each) in paths else each)
         )
-        return HooksRecord(checkpoint=encoded(shortened), failed=self._failed)
+        attributes.restore()
+        if tensors.has_changed():
+            self._stop_calling([name for name, _ in hooks], is_undone=tensors.restore())
+            saved = None
+        return HooksRecord(checkpoint=saved, failed=self._failed)
+
+    def _stop_calling(self, names: list[str], *, is_undone: bool) -> None:
+        self._failed = list(dict.fromkeys([*self._failed, *names]))
+        _log.warning(
+            "%s of %s changes the weights or the optimizer state, so snapshots no longer call it, and lack "
+            "its state. %s. To have it saved, let the hook change copies",
+            SAVE,
+            " or ".join(names),
+            "That change was undone" if is_undone else "That change could not be undone",
+        )
+
+    def _back_up(self, *, is_rare: bool) -> TensorBackup:
+        states = [state for each in self._trainer.optimizers for state in getattr(each, "state", {}).values()]
+        leaves = [*local_tensors(self._trainer.strategy.model).values(), *internals.tree_leaves(states)]
+        return TensorBackup([each for each in leaves if isinstance(each, torch.Tensor)], is_rare=is_rare)
 
     def layout(self) -> HooksRecord:
         """The hooks may have side effects, so they run here only if their tensors may be sharded."""
@@ -76,24 +103,34 @@ class CheckpointHooks:
         originals = dict(_objects_in(live))
         saved = decoded(record["checkpoint"], live, lost, f"{SAVE}()")
         checkpoint = _mapped(saved, lambda each: originals.get(each[SAME_KEY]) if _is_path(each) else each)
-        for name, hook in reversed(list(self._hooks(LOAD))):  # as in Lightning, the module comes first
+        module, owners = self._trainer.lightning_module, dict(self._owners())
+        attributes, tensors = AttributeBackup([module, *owners.values()]), self._back_up(is_rare=True)
+        for name, owner in sorted(owners.items(), key=lambda item: item[1] is not module):  # as in Lightning
             if name not in record["failed"]:
                 try:
-                    hook(checkpoint)
+                    self._call(owner, LOAD, checkpoint)
                 except Exception as error:  # noqa: BLE001  # such as a hook that is new since the snapshot
                     lost.append(f"{name} ({LOAD} raised {error!r:.200})")
+        # The job continues as if it had never stopped, and other parts have restored these exactly.
+        attributes.restore(only_scalars=True)
+        if tensors.has_changed() and not tensors.restore():
+            lost.append(f"the weights, which {LOAD} has changed")
         return lost
 
-    def _hooks(self, name: str) -> Iterator[tuple[str, Callable[[dict[str, Any]], object]]]:
+    def _owners(self) -> Iterator[tuple[str, Any]]:
         trainer, package = self._trainer, self._package
         module, plugin = trainer.lightning_module, trainer.precision_plugin
-        callbacks = [each for each in trainer.callbacks if _has_both_hooks(each, package.Callback)]
         if _has_both_hooks(plugin, package.plugins.Precision):
-            yield type(plugin).__name__, getattr(plugin, name)
-        for each in reversed(callbacks) if name == LOAD else callbacks:
-            yield each.state_key, partial(getattr(each, name), trainer, module)
+            yield type(plugin).__name__, plugin
+        yield from named_by_class(
+            [each for each in trainer.callbacks if _has_both_hooks(each, package.Callback)]
+        ).items()
         if _has_both_hooks(module, package.LightningModule):
-            yield type(module).__name__, getattr(module, name)
+            yield type(module).__name__, module
+
+    def _call(self, owner: Any, hook: str, checkpoint: dict[str, Any]) -> None:
+        is_callback = isinstance(owner, self._package.Callback)
+        getattr(owner, hook)(*(self._trainer, self._trainer.lightning_module) * is_callback, checkpoint)
 
     def _checkpoint(self) -> dict[str, Any]:
         """Lightning's own would gather sharded state, and call every save hook."""

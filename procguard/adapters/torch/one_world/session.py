@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -251,9 +252,12 @@ class _Updates:
             if state.engine
             else [each for each in state.optimizers if isinstance(each, torch.optim.Optimizer)]
         )
-        self.are_visible, self.is_unsaved = bool(optimizers), False
+        self._hooks = []
+        for each in optimizers:
+            with suppress(AttributeError):  # a wrapper, such as ``PostLocalSGDOptimizer``, has no hooks
+                self._hooks.append(each.register_step_pre_hook(self._before_update))
+        self.are_visible, self.is_unsaved = 0 < len(self._hooks) == len(optimizers), False
         self._trains_model = WeakKeyDictionary[Any, bool]()
-        self._hooks = [each.register_step_pre_hook(self._before_update) for each in optimizers]
         self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
 
     def close(self) -> None:

@@ -4,7 +4,7 @@
 
 | Part | Module |
 |---|---|
-| Weights, and optimizer state by parameter | ``model``, with ``pruning`` and ``trainable`` |
+| Weights, and optimizer state by parameter | ``model``, with ``pruning``, ``buffers`` and ``trainable`` |
 | Other optimizers; DeepSpeed and FSDP1 | ``optimizers``; ``engines`` |
 | The bucket order of DDP | ``ddp`` |
 | RNG state | ``rng`` |

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 import torch
-from torch import nn
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import Node, ObjectGraph, is_defined_by_script, join
 from procguard.adapters.torch.state.object_values import (
@@ -28,7 +28,7 @@ from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
 ROOTS = ""
 """The path of the owner of the roots."""
 _MISSING = object()
-_TOO_LARGE = "too large"
+_TOO_LARGE = "too large or unusual"
 
 
 class AttributesRecord(TypedDict):
@@ -45,6 +45,8 @@ def empty_record() -> AttributesRecord:
     return AttributesRecord(members={}, replaced={}, declared={})
 
 
+Place = tuple[str, str]
+"""The path of an object, and the key of one of its members."""
 Selector = Callable[[Node, Any, bool], bool]
 """Selects a member by its owner, its value, and whether it has changed."""
 
@@ -73,7 +75,7 @@ class Attributes:
     """Saves the objects that ``roots`` returns by name, and all objects that they own.
 
     Args:
-        model, excluded, data: see ``ObjectGraph``.
+        saved, excluded, data: see ``ObjectGraph``.
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
     """
@@ -84,7 +86,7 @@ class Attributes:
         self,
         roots: Callable[[], Mapping[str, Any]],
         *,
-        model: nn.Module | None = None,
+        saved: Iterable[Any] = (),
         excluded: Iterable[Any] = (),
         data: Collection[str] = (),
         always: Iterable[tuple[Any, str]] = (),
@@ -92,15 +94,15 @@ class Attributes:
     ) -> None:
         self._roots = roots
         self.graph = ObjectGraph(
-            roots(), model=model, excluded=excluded, data=data, follows_libraries=is_loader
+            roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
         )
         self._unexamined = list(self.graph.unexamined)
         root = Node(ROOTS, lambda: self, is_data=False, with_tensors=False)
         self._watches = {node.path: _Watch(node) for node in (root, *self.graph.nodes.values())}
-        self._homes: dict[int, tuple[str, str]] = {}
+        self._homes: dict[int, Place] = {}
         """The first owner and key of each container and tensor when training began, by its ID."""
         for watch, owner, members in self._members():
-            watch.declares = owner is not None and objects.declaration_of(owner) is not None
+            watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
             for key, value in members.items():
                 if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
                     self._homes.setdefault(id(value), (watch.node.path, key))
@@ -167,37 +169,51 @@ class Attributes:
             if key.startswith(objects.TENSOR):
                 return tensor_signature(value)
             return signature(value, self.graph, is_data=node.is_data)
-        except (TooLarge, RuntimeError):  # the latter if another thread changes the value
+        except TooLarge:
             return _TOO_LARGE, id(value), partial_signature(value, self.graph)
+        except Exception:  # noqa: BLE001  # an unusual value must not end a healthy job
+            return _TOO_LARGE, id(value)
 
     def _record(
         self, selector: Selector, watches: Iterable[_Watch], *, copies: bool, declared: bool
     ) -> AttributesRecord:
         record, encoder = empty_record(), ObjectEncoder(self.graph, copies=copies)
-        new_homes: dict[int, tuple[str, str]] = {}
+        new_homes: dict[int, Place] = {}
         for watch, owner, members in self._members(watches):
             path = watch.node.path
             saved: dict[str, Any] = dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
             for key, value in members.items():
                 if not selector(watch.node, value, key in watch.changed) or watch.node.ignores(value):
                     continue
-                home = path, key
+                alias = None
                 if not watch.is_original(key, value):
                     record["replaced"].setdefault(path, []).append(key)
-                    if _is_mutable(value) and path != ROOTS:
-                        home = self._home_of(value) or new_homes.setdefault(id(value), home)
-                if home == (path, key):
-                    saved[key] = self._encode(encoder, watch, key, value)
-                else:
-                    saved[key] = {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
+                    alias = self._alias_of(value, (path, key), new_homes) if path != ROOTS else None
+                saved[key] = alias or self._encode(encoder, watch, key, value)
             if saved:
                 record["members"][path] = saved
             if declared and watch.declares and (state := self._declared_state(encoder, owner)) is not None:
                 record["declared"][path] = state
         return record
 
-    def _home_of(self, value: Any) -> tuple[str, str] | None:
-        """Return the attribute that has held ``value`` since training began, if there is one."""
+    def _alias_of(self, value: Any, place: Place, new_homes: dict[int, Place]) -> dict[str, Any] | None:
+        """Refer to the attribute that holds ``value`` too, or of which it is a view, if there is one."""
+        if not _is_mutable(value):
+            return None
+        base = internals.base_of(value) if type(value) is torch.Tensor and not value.requires_grad else None
+        if (
+            base is not None
+            and base.is_contiguous()
+            and base.dtype == value.dtype
+            and not base.storage_offset()
+        ):
+            view = [list(value.shape), list(value.stride()), value.storage_offset()]
+            if home := self._first_home(base) or new_homes.get(id(base)):
+                return {TYPE_KEY: "alias", "owner": home[0], "key": home[1], "view": view}
+        home = self._first_home(value) or new_homes.setdefault(id(value), place)
+        return None if home == place else {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
+
+    def _first_home(self, value: Any) -> Place | None:
         home = self._homes.get(id(value))
         return home if home and _member(self.graph.object_at(home[0]), home[1], None) is value else None
 
@@ -285,6 +301,7 @@ class Attributes:
         for path, key, alias in aliases:
             try:
                 value = _member(self._owner_at(alias["owner"]), alias["key"])
+                value = value.as_strided(*alias["view"]) if "view" in alias else value
                 if _member(owner := self._owner_at(path), key, None) is not value:
                     objects.assign(owner, key, value)
             except DECODING_ERRORS:

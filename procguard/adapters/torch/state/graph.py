@@ -54,15 +54,15 @@ class ObjectGraph:
     """The objects that can be reached from ``roots``.
 
     Args:
-        model: a module whose parameters and persistent buffers the caller saves.
-        excluded: other objects that the caller saves, or that belong to the process.
+        saved: the modules and optimizers whose state dicts the caller saves. Their attributes are watched.
+        excluded: objects that belong to the process, or that the caller saves completely.
         data: the names of roots that are datasets or collate functions.
         follows_libraries: whether the objects of all installed libraries are watched too.
 
     Attributes:
         nodes: the watched objects by path.
         unexamined: the paths of the script's attributes whose changes cannot be seen.
-        weights: the paths of the model's parameters.
+        weights: the paths of the parameters of the saved modules.
         classes: the classes of the watched objects by name, including those that a function defines.
     """
 
@@ -70,7 +70,7 @@ class ObjectGraph:
         self,
         roots: Mapping[str, Any],
         *,
-        model: nn.Module | None = None,
+        saved: Iterable[Any] = (),
         excluded: Iterable[Any] = (),
         data: Collection[str] = (),
         follows_libraries: bool = False,
@@ -82,7 +82,7 @@ class ObjectGraph:
         self._follows_libraries = follows_libraries
         self._paths: dict[int, str] = {}
         self._getters: dict[str, Callable[[], Any]] = {}
-        self._model_modules = set(map(id, model.modules())) if model is not None else set()
+        self._saved = set(map(id, saved))
         self._pending = deque[Node]()
         counts = Counter[str]()
         for each in excluded:
@@ -93,7 +93,11 @@ class ObjectGraph:
             for own_path, each in self._objects_in(path, root, ITEMS_MAX):
                 self._watch(own_path, each, is_data=path in data, library_depth=0)
         while self._pending:
-            self._visit(self._pending.popleft())
+            node = self._pending.popleft()
+            try:
+                self._visit(node)
+            except Exception as error:  # noqa: BLE001  # an unusual object must not end a healthy job
+                self.unexamined.append(f"{node.path} ({type(error).__name__})")
 
     def path_of(self, value: Any) -> str | None:
         path = self._paths.get(id(value))
@@ -101,6 +105,9 @@ class ObjectGraph:
 
     def object_at(self, path: str) -> Any:
         return self._getters[path]() if path in self._getters else None
+
+    def is_saved_by_caller(self, value: Any) -> bool:
+        return id(value) in self._saved
 
     def is_excluded(self, value: Any) -> bool:
         return (path := self.path_of(value)) is not None and path not in self.nodes
@@ -114,7 +121,7 @@ class ObjectGraph:
     def _watch(self, path: str, value: Any, *, is_data: bool, library_depth: int) -> None:
         path, is_module = self._name(path, value), isinstance(value, nn.Module)
         is_data = (is_data or objects.is_dataset(value)) and not isinstance(value, Sampler)
-        with_tensors = is_module and not is_data and id(value) not in self._model_modules
+        with_tensors = is_module and not is_data and id(value) not in self._saved
         is_library_data = is_data and objects.library_of(type(value)) not in _OWN_OR_STANDARD
         node = Node(path, self._getters[path], is_data, with_tensors, is_library_data, library_depth)
         self.nodes[path] = node
@@ -123,7 +130,7 @@ class ObjectGraph:
         for name, parameter in value.named_parameters(recurse=False) if is_module else ():
             if self.path_of(parameter) is None:
                 own_path = self._name(join(path, name), parameter)
-                self.weights += [own_path] if id(value) in self._model_modules else []
+                self.weights += [own_path] if id(value) in self._saved else []
 
     def _visit(self, node: Node) -> None:
         owner = node.get()
@@ -172,6 +179,8 @@ def is_defined_by_script(owner: Any, key: str) -> bool:
     """The private attributes of a framework's subclass are mostly those of the framework."""
     if isinstance(owner, objects.NAMESPACES):
         return True
+    if isinstance(owner, nn.Module) and objects.library_of(type(owner)) == "torch":
+        return not key.startswith("_")  # a script may attach anything to a ``Sequential``
     libraries = set(map(objects.library_of, type(owner).__mro__)) - {
         None,
         "builtins",

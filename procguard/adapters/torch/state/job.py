@@ -17,8 +17,9 @@ from procguard.adapters.torch.state import migration, rng
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
 from procguard.adapters.torch.state.ddp import DdpState
 from procguard.adapters.torch.state.declared import declared_by
-from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state
+from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
 from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.objects import library_of
 from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
 from procguard.adapters.torch.state.trainable import Trainable
 from procguard.errors import UsageError
@@ -92,21 +93,15 @@ class JobState:
         self.optimizers, self.engine = optimizers, engine_state(model, optimizers)
         self.objects = dict(declared or {})
         self._declared = {name: declared_by(each) for name, each in self.objects.items()}
-        named, others = optimizers, OtherOptimizers({})
+        self._module = module = nn.Module() if model is None else model
+        named, others = optimizers, OtherOptimizers(module, {})
         if self.engine is not None:
             self._declared[ENGINE_KEY] = declared_by(self.engine)
         elif model is not None:
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
-        self._module = module = nn.Module() if model is None else model
         self._ddp = DdpState(module)
-        self._attributes = Attributes(
-            lambda: {**objects.roots(), **self._ddp.hook_states()},
-            model=module,
-            excluded=[*optimizers, *self.objects.values(), *objects.excluded],
-            data=objects.data,
-            always=objects.always,
-        )
+        self._attributes = self._discover(objects)
         self._parts: dict[str, Part] = {
             "optimizers": others,
             "trainable": Trainable(module),
@@ -116,6 +111,24 @@ class JobState:
         self._loaded: AttributesRecord | None = None
         self._lost: list[str] = []
         self._lost_attributes: list[str] = []
+
+    def _discover(self, objects: ScriptObjects) -> Attributes:
+        """Watch the script's objects, and whatever the saved modules and optimizers omit from their state."""
+        modules = {name: each for name, each in self.objects.items() if isinstance(each, nn.Module)}
+        optimizers = (
+            [] if self.engine else [each for each in self.optimizers if library_of(type(each)) != "torch"]
+        )
+        roots = {f"state[{name!r}]": unwrapped(each) for name, each in modules.items()}
+        roots |= {f"optimizer {index}": each for index, each in enumerate(optimizers)}
+        saved = {each for one in (self._module, *modules.values()) for each in one.modules()}
+        saved.difference_update(self.model.modules_with_unsaved_buffers())
+        return Attributes(
+            lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
+            saved=[*saved, *optimizers],
+            excluded=[*self.optimizers, *self.objects.values(), *objects.excluded],
+            data=objects.data,
+            always=objects.always,
+        )
 
     def step_ended(self) -> None:
         """Call on all ranks between two steps."""

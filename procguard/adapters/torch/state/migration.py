@@ -41,7 +41,7 @@ def read_version_1(
     }
     records = {
         "ddp": _ddp(old["ddp"]),
-        "optimizers": {"by_index": optimizers},
+        "optimizers": {"by_index": optimizers, "added": {}},
         "trainable": _trainable(old["trainable"], model),
         "attributes": _attributes(old["attributes"]),
         LOOP_PART: _loop(old[OLD_LOOP_KEY]),
@@ -67,7 +67,7 @@ def _trainable(flags: bytes, model: nn.Module) -> dict[str, Any]:
 
 def _loop(old: dict[str, Any]) -> dict[str, Any]:
     new = old | {"position": old["position"] and _position(old["position"])}
-    return new | {"sums": _value(old["sums"])} if "sums" in old else new
+    return new | {"sums": _value(old["sums"]), "numbers_before_loaders": []} if "sums" in old else new
 
 
 # --- attributes -------------------------------------------------------------------------------------

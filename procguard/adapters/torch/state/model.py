@@ -7,7 +7,7 @@ activation checkpointing.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any
 
@@ -19,6 +19,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
+from procguard.adapters.torch.state.buffers import RESHAPED_KEY, BufferShapes
 from procguard.adapters.torch.state.pruning import prune_like
 from procguard.arrays.dtensors import is_dtensor
 from procguard.errors import UsageError
@@ -76,6 +77,7 @@ class ModelState:
         self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
         self._canonical_fqn = ParameterNames(model).of
         self._initial_groups = self._group_counts()
+        self._buffers = BufferShapes(model, self._canonical_fqn)
         self.parameters: dict[str, torch.Tensor] = {}
         """The model's parameters by FQN, as of the last ``read``."""
 
@@ -105,7 +107,8 @@ class ModelState:
             for group in groups
             for name in group
         ]
-        return {
+        reshaped = self._buffers.changed(weights)
+        return ({RESHAPED_KEY: reshaped} if reshaped else {}) | {
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
             "optimizer_class": kind,
@@ -136,12 +139,13 @@ class ModelState:
         found = gather([self.shares_optimizer_state, layout])
         self.shares_optimizer_state = all(found[rank] == [True, layout] for rank in self.replicated_ranks)
 
-    def materialize(self, saved: dict[str, Any]) -> None:
-        """Prune the model as in ``saved``, and give lazy modules the shapes of its placeholders."""
+    def materialize(self, saved: dict[str, Any], reshaped: Iterable[str] = ()) -> None:
+        """Give the model the structure of ``saved``, which pruning, lazy modules and buffers change."""
         prune_like(self.model, saved, self._canonical_fqn)
         for key, value in self._model_state_dict().items():
             if is_lazy(value) and isinstance(node := saved.get(self._canonical_fqn(key)), TensorNode):
                 value.materialize(tuple(node.shape))
+        self._buffers.reshape(reshaped, saved)
 
     def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
@@ -169,7 +173,22 @@ class ModelState:
         for key, value in values.items():
             if not is_lazy(value):
                 values[key] = state["model"][self._canonical_fqn(key)]
-        (self._weights or self.model).load_state_dict(values)
+        if self._weights is not None:
+            self._weights.load_state_dict(values)
+        else:  # a module may leave a buffer out of its state dict, and then miss it in a strict load
+            self.model.load_state_dict(
+                values, **({"strict": False} if self.modules_with_unsaved_buffers() else {})
+            )
+
+    def modules_with_unsaved_buffers(self) -> list[nn.Module]:
+        """Return the modules that leave persistent buffers out of the model's state dict."""
+        saved = set(map(id, self._model_state_dict().values()))
+        return [
+            module
+            for module in self.model.modules()
+            for name, each in module.named_buffers(recurse=False)
+            if id(each) not in saved and name not in internals.non_persistent_buffers(module)
+        ]
 
     def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
         """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's.

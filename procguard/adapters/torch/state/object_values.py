@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import copy
 import enum
-from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import cached_property
 from types import SimpleNamespace
@@ -35,7 +34,6 @@ from procguard.arrays.dtensors import is_dtensor
 
 NUMBERS_FROM = 256
 """A longer list of numbers is stored as an array, which a snapshot copies much faster."""
-_BASES = (OrderedDict, *objects.CONTAINERS)
 REMOVED = {TYPE_KEY: "removed"}
 """Stands for an attribute that training has deleted."""
 _DROPPED = object()
@@ -75,7 +73,7 @@ class ObjectEncoder(Encoder):
             return {TYPE_KEY: "same", "number": self._numbers[id(value)][0]}
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
-        if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufcmMSU":
+        if objects.is_array(value) and value.dtype.kind in "biufcmMSU":
             return (
                 value if isinstance(value, np.generic) else (np.array if self._copies else np.asarray)(value)
             )
@@ -110,7 +108,7 @@ class ObjectEncoder(Encoder):
         record: dict[str, Any] = {TYPE_KEY: "object", "class": objects.class_name(type(value))}
         if isinstance(value, enum.Enum):
             return record | {TYPE_KEY: "enum member", "name": value.name, "value": convert(value.value)}
-        base = next((each for each in _BASES if isinstance(value, each)), None)
+        base = next((each for each in objects.CONTAINER_BASES if isinstance(value, each)), None)
         is_part = not objects.is_value(value) and objects.is_part_of(value, None, follows_libraries=False)
         is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
         if base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
@@ -173,7 +171,8 @@ class ObjectDecoder(Decoder):
         is_complete = True
         # A flag such as ``is_open`` would keep its owner from creating a missing object again.
         for key in sorted(saved, key=lambda key: _is_flag(key, saved[key])):
-            if not is_complete and _is_flag(key, saved[key]):
+            if not is_complete and _is_flag(key, saved[key]) and live.get(key) is not saved[key]:
+                self.lost.append(join(path, key))
                 continue
             try:
                 if tag_of(saved[key]) == "removed":
@@ -225,7 +224,7 @@ class ObjectDecoder(Decoder):
             and self._graph.path_of(live) is None
             and live is not value
         ):
-            return _refilled(live, value)
+            return objects.refilled(live, value)
         return copy.copy(value) if value is saved else value
 
     def decode_item(self, key: Any, saved: Any, live: Any) -> Any:
@@ -274,7 +273,7 @@ class ObjectDecoder(Decoder):
             return value
         if isinstance(live, tuple):
             return tuple.__new__(type(live), value) if hasattr(live, "_fields") else type(live)(value)
-        return _refilled(live if self._in_place else copy.copy(live), value)
+        return objects.refilled(live if self._in_place else copy.copy(live), value)
 
     def _class(self, saved: dict[str, Any], live: Any) -> type | None:
         if saved["class"] in (objects.class_name(type(live)), None):
@@ -293,7 +292,7 @@ class ObjectDecoder(Decoder):
             live is each for each in self._objects.values()
         )
         if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):
-            target = live if items is None else _refilled(live, items)
+            target = live if items is None else objects.refilled(live, items)
         elif kind is not None and _can_create(kind):
             target = _create(kind, items)
         elif type(live) is kind and not self._graph.is_excluded(live):
@@ -342,35 +341,20 @@ def _is_flag(key: str, saved: Any) -> bool:
 
 def _can_create(kind: type) -> bool:
     """Return whether an instance consists of nothing but its attributes and items."""
-    if issubclass(kind, tuple) or kind in objects.NAMESPACES:
+    if issubclass(kind, objects.CONTAINERS) or kind in objects.NAMESPACES:
         return True
     bases = {each for each in kind.__mro__ if objects.library_of(each) not in (None, "abc", "typing")}
-    return not issubclass(kind, nn.Module) and bases <= {object, *_BASES}
+    return not issubclass(kind, nn.Module) and bases <= {object}
 
 
 def _create(kind: Any, items: Any) -> Any:
     """The constructor is skipped, because its effects are among the saved attributes."""
-    base: Any = next((each for each in _BASES if issubclass(kind, each)), None)
+    base: Any = next((each for each in objects.CONTAINER_BASES if issubclass(kind, each)), None)
     if base is None:
         return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
     if base in (tuple, frozenset):
         return base.__new__(kind, items)
-    return _refilled(base.__new__(kind), items)
-
-
-def _refilled(live: Any, value: Any) -> Any:
-    """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base."""
-    base: Any = next((each for each in (*_BASES, bytearray) if isinstance(live, each)), tuple)
-    if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
-        return value
-    value = copy.copy(value) if value is live else value
-    base.clear(live)
-    if isinstance(live, dict):
-        for key, each in value.items():
-            base.__setitem__(live, key, each)
-    else:
-        (base.update if base is set else base.extend)(live, value)
-    return live
+    return objects.refilled(base.__new__(kind), items)
 
 
 def encoded(value: Any) -> Any:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import dataclasses
 import enum
 import re
 import sys
 import sysconfig
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -26,11 +27,12 @@ from procguard.adapters.torch.state import engines, pruning, rng
 from procguard.adapters.torch.state.values import SCALARS, WRITTEN_AS_TEXT
 
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+CONTAINER_BASES = (OrderedDict, *CONTAINERS)
+"""The classes that store the items of their subclasses."""
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
 TENSOR = "tensor "
 """Precedes the name of a parameter or buffer among the members of a module."""
 _VALUES = (*CONTAINERS, *WRITTEN_AS_TEXT, *SCALARS, enum.Enum, bytearray, np.dtype, torch.dtype)
-_ARRAYS = (torch.Tensor, np.ndarray, np.generic)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _IGNORED = re.compile(
     r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
@@ -48,14 +50,19 @@ class Declaration(NamedTuple):
 
 def is_value(value: Any) -> bool:
     """Return whether the encoder saves ``value`` as a whole, so that its identity does not matter."""
-    return isinstance(value, (*_VALUES, *_ARRAYS)) or rng.is_generator(value)
+    return isinstance(value, (*_VALUES, torch.Tensor)) or is_array(value) or rng.is_generator(value)
+
+
+def is_array(value: Any) -> bool:
+    """Other subclasses, such as masked arrays, are more than their elements."""
+    return type(value) in (np.ndarray, np.memmap) or isinstance(value, np.generic)
 
 
 def is_part_of(value: Any, owner: Any, *, follows_libraries: bool) -> bool:
     """Return whether the attributes of ``value``, which ``owner`` holds, may be training state."""
     if isinstance(value, (nn.Module, *NAMESPACES)):
         return True
-    if isinstance(value, (type, ModuleType, FunctionType)) or not _has_attributes(type(value)):
+    if isinstance(value, (type, ModuleType, FunctionType, np.ndarray)) or not _has_attributes(type(value)):
         return False
     package = library_of(type(value))
     if package is None or dataclasses.is_dataclass(value) or is_dataset(value):
@@ -70,9 +77,12 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
     """Return the attributes and slots of an object. ``with_tensors`` adds those of a module's state dict."""
     if isinstance(value, nn.Module):
         return _members_of_module(value, with_tensors)
-    if isinstance(value, torch.optim.Optimizer):  # its state dict holds all of it
-        return {}
     members = {key: each for key, each in getattr(value, "__dict__", {}).items() if _is_saved(key)}
+    if isinstance(value, torch.optim.Optimizer):
+        is_stock = library_of(type(value)) == "torch"
+        return {
+            key: each for key, each in members.items() if not (is_stock or internals.is_optimizer_key(key))
+        }
     for name, slot in _slots_of(value).items():
         with suppress(AttributeError):  # the slot is empty
             members[name] = slot.__get__(value)
@@ -122,6 +132,21 @@ def remove(owner: Any, key: str) -> None:
         vars(owner).pop(key, None)
 
 
+def refilled(live: Any, value: Any) -> Any:
+    """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base."""
+    base: Any = next((each for each in (*CONTAINER_BASES, bytearray) if isinstance(live, each)), tuple)
+    if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
+        return value
+    value = copy.copy(value) if value is live else value
+    base.clear(live)
+    if isinstance(live, dict):
+        for key, each in value.items():
+            base.__setitem__(live, key, each)
+    else:
+        (base.update if base is set else base.extend)(live, value)
+    return live
+
+
 def declaration_of(value: Any) -> Declaration | None:
     """Return the functions that save and load what the attributes of ``value`` may not reveal."""
     kind = type(value)
@@ -131,7 +156,7 @@ def declaration_of(value: Any) -> Declaration | None:
     if not _has_state_dict(value) or isinstance(value, DataLoader):  # the data position saves a loader
         return None
     if isinstance(value, torch.optim.Optimizer):
-        return Declaration(value.state_dict, partial(load_optimizer_state, value))
+        return Declaration(value.state_dict, partial(_load_optimizer, value))
     # A library's scheduler is saved by its attributes, so that an edit of the schedule takes effect. Its
     # streams and samplers are returned to their position by a replay.
     is_covered = "optimizer" in getattr(value, "__dict__", ()) or isinstance(
@@ -140,6 +165,15 @@ def declaration_of(value: Any) -> Declaration | None:
     if is_covered and _library_of_module(getattr(kind.state_dict, "__module__", "")) is not None:
         return None
     return Declaration(value.state_dict, value.load_state_dict)
+
+
+def _load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+    """Keep the parameter groups, which an outer optimizer such as SAM shares."""
+    groups = optimizer.param_groups
+    load_optimizer_state(optimizer, state)
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        group.update(loaded)
+    optimizer.param_groups = groups
 
 
 def is_iterated(value: Any) -> bool:
@@ -167,7 +201,17 @@ def loaded_class(name: str) -> type | None:
     found: Any = sys.modules.get(module)
     for each in path.split("."):
         found = getattr(found, "__dict__", {}).get(each)
-    return found if isinstance(found, type) else None
+    return found if isinstance(found, type) else _local_class(name)
+
+
+def _local_class(name: str) -> type | None:
+    """Return the latest class of this name that a function has defined."""
+    pending: list[type] = [object]
+    found = None
+    for kind in pending if "<locals>" in name else ():
+        pending += type.__subclasses__(kind)
+        found = kind if f"{vars(kind).get('__module__')}:{kind.__qualname__}" == name else found
+    return found
 
 
 def library_of(kind: type) -> str | None:

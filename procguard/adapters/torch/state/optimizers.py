@@ -20,6 +20,8 @@ class OptimizerRecord(TypedDict):
 
 class OptimizersRecord(TypedDict):
     by_index: dict[int, OptimizerRecord]
+    added: dict[int, list[list[str]]]
+    """The names of the model's parameters in each group that training has added."""
 
 
 def is_sharded(optimizer: Any) -> bool:
@@ -37,7 +39,7 @@ def divide(model: nn.Module, optimizers: list[Any]) -> tuple[list[Any], OtherOpt
             named.append(optimizer)
         else:
             others[index] = optimizer
-    return named, OtherOptimizers(others)
+    return named, OtherOptimizers(model, others)
 
 
 class OtherOptimizers:
@@ -45,20 +47,35 @@ class OtherOptimizers:
 
     record_type = OptimizersRecord
 
-    def __init__(self, optimizers: dict[int, Any]) -> None:
-        self._optimizers = optimizers
+    def __init__(self, model: nn.Module, optimizers: dict[int, Any]) -> None:
+        self._model, self._optimizers = model, optimizers
+        self._initial_groups = {index: len(each.param_groups) for index, each in optimizers.items()}
 
     @property
     def has_shards(self) -> bool:
         return any(map(is_sharded, self._optimizers.values()))
 
     def save(self) -> OptimizersRecord:
-        return OptimizersRecord(by_index={index: record_of(each) for index, each in self._optimizers.items()})
+        record = OptimizersRecord(by_index={}, added={})
+        for index, optimizer in self._optimizers.items():
+            record["by_index"][index] = record_of(optimizer)
+            if added := optimizer.param_groups[self._initial_groups[index] :]:
+                names = {id(each): name for name, each in self._model.named_parameters()}
+                record["added"][index] = [
+                    [names.get(id(each), "") for each in one["params"]] for one in added
+                ]
+        return record
 
     def load(self, record: OptimizersRecord) -> list[str]:
-        saved = record["by_index"]
-        for index in saved.keys() & self._optimizers.keys():
-            load_record(self._optimizers[index], saved[index])
+        saved, parameters = record["by_index"], dict(self._model.named_parameters())
+        for index in sorted(saved.keys() & self._optimizers.keys()):
+            optimizer = self._optimizers[index]
+            for names in record["added"].get(index, [])[
+                len(optimizer.param_groups) - self._initial_groups[index] :
+            ]:
+                if all(name in parameters for name in names):
+                    optimizer.add_param_group({"params": [parameters[name] for name in names]})
+            load_record(optimizer, saved[index])
         return [f"optimizer {index}" for index in sorted(saved.keys() ^ self._optimizers.keys())]
 
 

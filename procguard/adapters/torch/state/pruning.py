@@ -18,6 +18,7 @@ pruned_names = internals.pruned_names
 
 def prune_like(model: nn.Module, saved: Collection[str], saved_name: Callable[[str], str]) -> None:
     """Prune exactly the parameters that are pruned in a state dict with the keys ``saved``."""
+    places = {key: place for place, key in enumerate(saved)}
     for prefix, module in model.named_modules():
         path = f"{prefix}." if prefix else ""
         for name in pruned_names(module):
@@ -27,3 +28,9 @@ def prune_like(model: nn.Module, saved: Collection[str], saved_name: Callable[[s
             key = saved_name(path + name)
             if key not in saved and all(key + suffix in saved for suffix in internals.PRUNED_SUFFIXES):
                 prune.identity(module, name)
+        # Pruning moves a parameter behind the others, also if it has been made permanent since.
+        parameters = internals.own_parameters_of(module)
+        names = [name for name in parameters if saved_name(path + name) in places]
+        ordered = sorted(names, key=lambda name: places[saved_name(path + name)])
+        for name in ordered if ordered != names else ():
+            parameters[name] = parameters.pop(name)

@@ -64,7 +64,7 @@ def partial_signature(value: Any, graph: ObjectGraph) -> Any:
         return value.shape, None if value.is_inference() else internals.version_of(value)
     if not isinstance(value, objects.CONTAINERS):
         return getattr(value, "shape", None)
-    with suppress(TooLarge, RuntimeError):
+    with suppress(Exception):  # see ``Attributes``, which must not fail either
         return len(value), signature(list(islice(value, SAMPLED_ITEMS)), graph, is_data=True)
     return len(value)
 
@@ -81,7 +81,7 @@ class _Signer:
     def sign(self, value: Any, nesting: int) -> Any:
         kind = type(value)
         if kind in SCALARS:
-            return kind, math.nan if kind is float and math.isnan(value) else value
+            return kind, value.hex() if kind is float else value  # NaN equals itself, and -0.0 is not 0.0
         if (path := self._graph.path_of(value)) is not None:
             return path
         if isinstance(value, objects.CONTAINERS):
@@ -93,14 +93,14 @@ class _Signer:
                 return object()  # saving it costs less than waiting for its device
             self._read(value.numel() * value.element_size())
             return tensor_signature(value)
-        if isinstance(value, (np.ndarray, np.generic)) and not value.dtype.hasobject:
+        if objects.is_array(value) and not value.dtype.hasobject:
             self._read(value.nbytes)
             return (
                 value.shape,
                 value.dtype,
                 digests([_bytes_of(value)]),
             )
-        if isinstance(value, np.ndarray):
+        if objects.is_array(value):
             return self._container(value.reshape(-1).tolist() if value.size <= ITEMS_MAX else value, nesting)
         if isinstance(value, enum.Enum) or not objects.is_value(value):
             return Identity(value)
@@ -111,7 +111,7 @@ class _Signer:
         if len(value) > (DATA_KEYS_MAX if is_mapping and self._is_data else FLAT_ITEMS_MAX):
             raise TooLarge
         items = [*value, *value.values()] if is_mapping else list(value)
-        if not {*map(type, items)} <= SCALARS:
+        if len(items) <= SAMPLED_ITEMS or not {*map(type, items)} <= SCALARS:
             self._visits_left -= len(items)
             limit = DATA_ITEMS_MAX if self._is_data else ITEMS_MAX
             if len(value) > limit or self._visits_left < 0 or nesting >= NESTING_MAX:

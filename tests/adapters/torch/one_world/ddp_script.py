@@ -8,8 +8,13 @@ import sys
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
+    PostLocalSGDState,
+    post_localSGD_hook,
+)
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
-from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimizer
 from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
@@ -33,19 +38,26 @@ class Network(nn.Module):
             x = self.layers[1](self.layers[4](x))
         return self.layers[2](x).square().mean()
 
-    def before_step(self, step):
+    def before_step(self, step, optimizer):
         common.inject(step + 1)
+        if feature == "zero" and step == 2:
+            optimizer.add_param_group({"params": list(self.layers[0].parameters())})
+        self.zero_grad()
         if feature == "pruned" and step == 2:
             prune.l1_unstructured(self.layers[1], "weight", 0.3)
 
 
 def optimizer_of(model):
     if feature == "zero":
-        return ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+        return ZeroRedundancyOptimizer(network.layers[1:].parameters(), torch.optim.AdamW, lr=0.01)
+    if feature == "local_sgd":
+        return PostLocalSGDOptimizer(torch.optim.AdamW(model.parameters(), 0.01), PeriodicModelAverager(3, 2))
     return torch.optim.AdamW(model.parameters(), 0.01)
 
 
 def add_hook(ddp):
+    if feature == "local_sgd":
+        ddp.register_comm_hook(PostLocalSGDState(None, None, 2, False), post_localSGD_hook)
     if feature == "powersgd":
         ddp.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
 
@@ -59,7 +71,7 @@ def with_checkpointer(network):
 
         saver = Checkpointer(directory, model, optimizer)
     for step in range(saver.step if saver else 0, STEPS):
-        network.before_step(step)
+        network.before_step(step, optimizer)
         optimizer.zero_grad()
         model(rows[step * 3 + common.rank()]).backward()
         optimizer.step()
@@ -78,7 +90,7 @@ def with_lightning(network):
 
     class Module(lightning.LightningModule):
         def on_train_batch_start(self, *_):
-            self.network.before_step(self.global_step)
+            self.network.before_step(self.global_step, self.trainer.optimizers[0])
 
         def training_step(self, batch):
             return self.network(batch)

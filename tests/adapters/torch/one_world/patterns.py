@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import math
 import random
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
@@ -16,7 +17,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import nn
-from torch.nn.utils import prune
+from torch.ao.pruning import FakeSparsity
+from torch.nn.utils import parametrize, prune
 
 GLOBALS = {}
 
@@ -33,6 +35,9 @@ class Pattern(nn.Module):
 
     def set_up(self):
         pass
+
+    def optimizer(self):
+        return torch.optim.SGD(self.parameters(), 0.02, momentum=0.5)
 
     def factor(self):
         return 1.0
@@ -243,7 +248,77 @@ class NonPersistentBuffer(Pattern):
         self.queue[step] = step
 
 
+class PrunedPermanently(Pattern):
+    def after_step(self, step):
+        if step == 1:
+            prune.l1_unstructured(self.layers[2], "weight", 0.3)
+        if step == 5:
+            prune.remove(self.layers[2], "weight")
+
+
+class ChangingBuffers(Pattern):
+    def set_up(self):
+        self.register_buffer("late", None)
+        self.register_buffer("growing", torch.zeros(0))
+
+    def factor(self):
+        return 1 + self.growing.sum() / 50 + (0 if self.late is None else self.late.sum() / 9)
+
+    def after_step(self, step):
+        self.growing = torch.cat([self.growing, torch.tensor([float(step)])])
+        self.late = torch.ones(2) if step == 2 else None if step == 8 else self.late
+
+
+class Sparsified(Pattern):
+    """The mask is a buffer that its module leaves out of the state dict."""
+
+    def set_up(self):
+        parametrize.register_parametrization(self.layers[2], "weight", FakeSparsity(torch.ones(40, 40)))
+
+    def after_step(self, step):
+        self.layers[2].parametrizations.weight[0].mask[step] = 0
+
+
+class ViewsAndArrays(Pattern):
+    def set_up(self):
+        self.whole = self.part = torch.zeros(1)
+        self.zero, self.layers._statistics = 0.0, np.ma.masked_invalid([1.0, np.nan])
+
+    def factor(self):
+        return 2 + self.part.sum() / 50 + math.copysign(0.5, self.zero)
+
+    def after_step(self, step):
+        if step == 1:
+            self.whole, self.zero = torch.zeros(4), -0.0
+            self.part = self.whole[1:3]
+        self.whole += 1
+
+
+class Nesting(torch.optim.Optimizer):
+    """Like SAM, it leaves the update to an inner optimizer. It also counts its steps in an attribute."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+        self.inner, self.steps = torch.optim.Adam(self.param_groups), 0
+        self.param_groups = self.inner.param_groups
+
+    def step(self, closure=None):
+        self.steps += 1
+        self.param_groups[0]["lr"] = 0.01 / self.steps
+        return self.inner.step(closure)
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.inner.param_groups = self.param_groups
+
+
+class OptimizerAttributes(Pattern):
+    def optimizer(self):
+        return Nesting(self.parameters())
+
+
 PATTERNS = (
+    *(PrunedPermanently, ChangingBuffers, Sparsified, ViewsAndArrays, OptimizerAttributes),
     *(GlobalRng, OwnGenerators, FlagsAndEnums, UnusualObjects, OneOfMany, DeeplyNested, ObjectsFromTraining),
     *(SwappedAndShared, Teacher, DeclaredState, Unfrozen, Pruned, NonPersistentBuffer),
 )

@@ -18,7 +18,7 @@ def server():
 
 
 @pytest.mark.sample(1, per="feature")
-@pytest.mark.parametrize("feature", ["static_graph", "powersgd", "zero", "pruned"])
+@pytest.mark.parametrize("feature", ["static_graph", "powersgd", "zero", "pruned", "local_sgd"])
 @pytest.mark.parametrize("front_end", ["checkpointer", "lightning"])
 def test_stops_change_nothing(front_end, feature, job, server):
     """The first stop comes before a static graph has sorted its buckets."""

@@ -23,6 +23,8 @@ HIDDEN = {}
 
 
 class Script(lightning.LightningModule):
+    data_module = None
+
     def __init__(self):
         super().__init__()
         self.layer = torch.nn.Linear(300, 8)
@@ -48,6 +50,27 @@ class ModuleHooks(Script):
     def on_load_checkpoint(self, checkpoint):
         assert torch.equal(checkpoint["state_dict"]["layer.weight"], self.layer.weight)
         HIDDEN.update(checkpoint["hidden"][0])
+
+
+def local_class():
+    class Scale:
+        def __init__(self, value):
+            self.value = value
+
+    return Scale
+
+
+class ObjectInHooks(Script):
+    scale_class = local_class()
+
+    def on_train_batch_end(self, *_):
+        HIDDEN["scale"] += 0.5
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["scale"] = self.scale_class(HIDDEN["scale"])
+
+    def on_load_checkpoint(self, checkpoint):
+        HIDDEN["scale"] = checkpoint["scale"].value
 
 
 class Declaring:
@@ -120,6 +143,38 @@ class EditsTwoRows(Script):
         self.layer.weight.data[5, 102:104] = torch.randn(2)
 
 
+class HooksWithSideEffects(Script):
+    def __init__(self):
+        super().__init__()
+        self.pending = []
+
+    def training_step(self, batch):
+        self.pending.append(1)
+        return super().training_step(batch) * len(self.pending) * getattr(self, "warm_start", 1)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["pending"] = len(self.pending)
+        self.pending.clear()
+
+    def on_load_checkpoint(self, checkpoint):
+        self.warm_start = 0.5
+        self.layer.bias.data.zero_()
+
+
+class Curriculum(lightning.LightningDataModule):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def train_dataloader(self):
+        self.calls += 1
+        return DataLoader(ROWS / self.calls)
+
+
+class WithDataModule(Script):
+    data_module = Curriculum
+
+
 class Pruning(Script):
     def configure_callbacks(self):
         return callbacks.ModelPruning("l1_unstructured", amount=0.1)
@@ -149,7 +204,11 @@ def fit(script, directory, stop_at=None):
         auto_prepared(directory) if directory else nullcontext(),
         pytest.raises(SystemExit, match="143") if stop_at else nullcontext(),
     ):
-        lightning.Trainer(accelerator="cpu", max_epochs=4, barebones=True, callbacks=[Stop()]).fit(model)
+        data = script.data_module and script.data_module()
+        options = {"callbacks": [Stop()], "reload_dataloaders_every_n_epochs": int(data is not None)}
+        lightning.Trainer(accelerator="cpu", max_epochs=4, barebones=True, **options).fit(
+            model, datamodule=data
+        )
     return model.layer.weight.tolist(), steps
 
 
@@ -157,7 +216,7 @@ def fit(script, directory, stop_at=None):
     "script",
     [
         *(ModuleHooks, DatasetState, StreamState, DatasetAttributes, DatasetAttributesWithPersistentWorkers),
-        *(EditsTwoRows, Pruning, Swa, Averaging),
+        *(ObjectInHooks, HooksWithSideEffects, WithDataModule, EditsTwoRows, Pruning, Swa, Averaging),
     ],
 )
 def test_stops_change_nothing_and_cause_no_warning(script, tmp_path, caplog):

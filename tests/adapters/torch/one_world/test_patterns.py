@@ -21,12 +21,8 @@ STEPS = 10
 ROWS = [{"x": torch.arange(4.0).add(index).sin(), "labels": torch.ones(1)} for index in range(STEPS)]
 
 
-def optimizer_of(model):
-    return torch.optim.SGD(model.parameters(), 0.02, momentum=0.5)
-
-
 def with_checkpointer(model, after_step, directory, scratch):
-    optimizer = optimizer_of(model)
+    optimizer = model.optimizer()
     with Checkpointer(directory, model, optimizer) if directory else nullcontext() as saver:
         for step in range(saver.step if saver else 0, STEPS):
             optimizer.zero_grad()
@@ -48,7 +44,7 @@ def with_lightning(model, after_step, directory, scratch):
             after_step(self.global_step, lambda: self.trainer.strategy.manager)
 
         def configure_optimizers(self):
-            return optimizer_of(self)
+            return self.model.optimizer()
 
     (module := Module()).model = model
     with auto_prepared(directory) if directory else nullcontext():
@@ -67,7 +63,7 @@ def with_transformers(model, after_step, directory, scratch):
         scratch, num_train_epochs=1, per_device_train_batch_size=1, **options
     )
     with auto_prepared(directory) if directory else nullcontext():
-        optimizers = optimizer_of(model), None
+        optimizers = model.optimizer(), None
         trainer = transformers.Trainer(
             model, arguments, train_dataset=ROWS, optimizers=optimizers, callbacks=[Callback]
         )
@@ -86,7 +82,7 @@ def run(front_end, pattern, directory, scratch, stop_at=None):
 
     with pytest.raises(SystemExit, match="143") if stop_at else nullcontext():
         front_end(model, after_step, directory, scratch)
-    return {name: each.tolist() for name, each in model.state_dict().items()}, steps
+    return [(name, each.tolist()) for name, each in model.state_dict().items()], steps
 
 
 FRAMEWORK = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
@@ -132,8 +128,17 @@ def test_a_resume_names_what_it_cannot_restore_and_what_it_cannot_examine(front_
 
 def test_a_checkpointer_that_was_closed_after_an_evaluation_continues_in_training_mode(tmp_path):
     for _ in range(2):
-        with Checkpointer(tmp_path, model := Pattern(), optimizer_of(model)) as saver:
+        with Checkpointer(tmp_path, model := Pattern(), model.optimizer()) as saver:
             assert all(each.training for each in model.modules())
             model.eval()
             saver.end_step()
     assert saver.step == 2
+
+
+def test_a_module_in_the_state_of_a_checkpointer_keeps_its_attributes(tmp_path):
+    for _ in range(2):
+        (metric := torch.nn.Module()).total = torch.zeros(())
+        with Checkpointer(tmp_path, state={"metric": metric}) as saver:
+            metric.total = metric.total + 1
+            saver.end_step()
+    assert metric.total == 2

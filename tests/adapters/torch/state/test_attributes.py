@@ -64,7 +64,7 @@ def test_an_object_from_during_training_is_named_and_can_be_created_again():
         callback.helper, callback.is_ready, callback.batches = torch.nn.Linear(1, 1), True, iter(())
 
     _, after, lost = restarted(train)
-    assert lost == ["callback.batches", "callback.helper"] and not after.is_ready
+    assert lost == ["callback.batches", "callback.helper", "callback.is_ready"] and not after.is_ready
 
 
 def test_a_load_undoes_a_hook_that_changed_an_unsaved_scalar():
@@ -79,7 +79,7 @@ def test_a_load_undoes_a_hook_that_changed_an_unsaved_scalar():
 def test_a_long_list_of_small_tensors_is_saved_only_once_it_has_changed():
     owner = torch.nn.Module()
     owner.rows = [{"x": row} for row in torch.zeros(300, 2)]
-    attributes = Attributes(lambda: {"owner": owner}, model=owner)
+    attributes = Attributes(lambda: {"owner": owner}, saved=[owner])
     assert attributes.save()["members"] == {}
     owner.rows[150]["x"].data.add_(1)
     assert list(attributes.save()["members"]["owner"]) == ["rows"]

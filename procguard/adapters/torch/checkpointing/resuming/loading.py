@@ -12,6 +12,7 @@ from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrowed_optimizer_state
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.state.buffers import RESHAPED_KEY
 from procguard.adapters.torch.state.model import ModelState
 from procguard.errors import UsageError
 from procguard.snapshots.format import Damaged
@@ -39,7 +40,7 @@ class StateLoader:
         Raises:
             UsageError: another model or setup saved the state.
         """
-        self.model.materialize(reader.skeleton["model"])
+        self.model.materialize(reader.skeleton["model"], reader.skeleton.get(RESHAPED_KEY, ()))
         current, part = self.model.read(), reader.part
         if part.ranks != self.ranks.size and not part.is_symmetric:
             raise self.mismatch_error(

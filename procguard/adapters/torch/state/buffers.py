@@ -1,0 +1,52 @@
+"""The buffers of a model that training has created, resized or set to None, such as a growing queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from procguard.snapshots.format import TensorNode
+
+RESHAPED_KEY = "reshaped_buffers"
+"""The checkpoint entry with their names. Any other difference in a shape means that the model was edited."""
+
+
+class BufferShapes:
+    def __init__(self, model: nn.Module, saved_name: Callable[[str], str]) -> None:
+        self._model, self._saved_name = model, saved_name
+        self._initial = self._shapes()
+
+    def changed(self, saved_keys: Mapping[str, Any]) -> list[str]:
+        now = self._shapes()
+        names = {name for name, _ in self._initial.items() ^ now.items()}
+        return sorted(name for name in names if name in saved_keys or name not in now)
+
+    def reshape(self, names: Iterable[str], saved: Mapping[str, Any]) -> None:
+        """Give these buffers the form that their placeholders have in ``saved``."""
+        # Below a wrapper, several modules have the same saved name. The innermost one comes last.
+        modules = {
+            self._saved_name(f"{path}.".lstrip(".")): each for path, each in self._model.named_modules()
+        }
+        for name in names:
+            key = name.rpartition(".")[2]
+            if (module := modules.get(name.removesuffix(key))) is None:
+                continue
+            node, live = saved.get(name), getattr(module, key, None)
+            if not isinstance(node, TensorNode):
+                if isinstance(live, torch.Tensor):
+                    setattr(module, key, None)
+            elif live is None or list(live.shape) != node.shape:
+                device = next(
+                    (each.device for each in (live, *self._model.parameters()) if each is not None), None
+                )
+                module.register_buffer(
+                    key, torch.empty(node.shape, dtype=getattr(torch, node.dtype), device=device)
+                )
+
+    def _shapes(self) -> dict[str, tuple[int, ...]]:
+        named = self._model.named_buffers(remove_duplicate=False)
+        return {self._saved_name(key): tuple(each.shape) for key, each in named if not is_lazy(each)}
