@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import nn
 from torch.utils.data import Sampler
 
@@ -29,6 +30,7 @@ LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
 
 _OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
+_STATELESS = (logging.Logger, type, torch.qscheme, torch.layout, torch.memory_format)
 
 
 @dataclass
@@ -102,6 +104,11 @@ class ObjectGraph:
     def path_of(self, value: Any) -> str | None:
         path = self._paths.get(id(value))
         return path if path is not None and self._getters[path]() is value else None
+
+    def path_at_address(self, key: Any) -> str | None:
+        """Return the path of the object whose ``id`` is ``key``, if there is one."""
+        path = self._paths.get(key) if type(key) is int else None
+        return path if path is not None and id(self._getters[path]()) == key else None
 
     def object_at(self, path: str) -> Any:
         return self._getters[path]() if path in self._getters else None
@@ -197,4 +204,4 @@ def _may_hide_state(value: Any) -> bool:
     is_immutable = kind.__hash__ not in (None, object.__hash__) and kind.__eq__ is not object.__eq__
     is_code = hasattr(value, "__name__") if kind.__module__ in ("builtins", "abc") else False
     is_running = hasattr(kind, "__next__")
-    return is_running or not (is_immutable or is_code or isinstance(value, (logging.Logger, type)))
+    return is_running or not (is_immutable or is_code or isinstance(value, _STATELESS))

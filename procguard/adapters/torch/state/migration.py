@@ -14,7 +14,7 @@ from torch import nn
 from procguard.adapters.torch.state.attributes import AttributesRecord, empty_record
 from procguard.adapters.torch.state.data.records import LoaderRecord, PassRecord, PositionRecord, RandomState
 from procguard.adapters.torch.state.model import ParameterNames
-from procguard.adapters.torch.state.objects import TENSOR
+from procguard.adapters.torch.state.objects import TENSOR, is_saved
 from procguard.adapters.torch.state.signatures import SMALL_NUMEL
 from procguard.adapters.torch.state.values import TYPE_KEY
 from procguard.snapshots.format import KeyPath
@@ -83,7 +83,7 @@ def _attributes(old: dict[str, dict[str, Any]]) -> AttributesRecord:
                 for name, tensor in each.items():
                     module, _, own = name.rpartition(".")
                     record["members"].setdefault(f"{path}.{module}".rstrip("."), {})[TENSOR + own] = tensor
-            else:
+            elif is_saved(key):
                 record["members"].setdefault(path, {})[key] = _value(each)
                 if type(each) is tuple and each[0] == "tensor" and each[1].numel() <= SMALL_NUMEL:
                     record["replaced"].setdefault(path, []).append(key)

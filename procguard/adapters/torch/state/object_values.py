@@ -23,6 +23,7 @@ from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.graph import ObjectGraph, join
 from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense
 from procguard.adapters.torch.state.values import (
+    MAPPINGS,
     SCALARS,
     TYPE_KEY,
     Decoder,
@@ -81,8 +82,18 @@ class ObjectEncoder(Encoder):
             numbers = np.array(value)
             if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
                 return {TYPE_KEY: "numbers", "items": numbers}
+        if kind in MAPPINGS and any(map(self._graph.path_at_address, value)):
+            items = [
+                [self._key(key), self.encode(each, (*parents, id(value)))] for key, each in value.items()
+            ]
+            return {TYPE_KEY: kind.__name__, "items": items}
         encoded = super().encode(value, parents)
         return copy.copy(encoded) if encoded is value else encoded
+
+    def _key(self, key: Any) -> Any:
+        """A script may index a dictionary by ``id(parameter)``, which differs in the next process."""
+        path = self._graph.path_at_address(key)
+        return self.encode(key) if path is None else {TYPE_KEY: "address", "path": path}
 
     def _tensor(self, tensor: torch.Tensor) -> Any:
         if not is_dense(tensor):
@@ -245,8 +256,8 @@ class ObjectDecoder(Decoder):
         if tag == "tensor" and (is_dtensor(saved["data"]) or is_dtensor(live) or not saved["is_sharded"]):
             tensor = self._tensor(saved["data"], live, saved["device"])
             return tensor.requires_grad_() if saved["is_trained"] else tensor
-        if tag == "reference" and (found := self._graph.object_at(saved["path"])) is not None:
-            return found
+        if tag in ("reference", "address") and (found := self._graph.object_at(saved["path"])) is not None:
+            return found if tag == "reference" else id(found)
         if tag == "weight" and (found := self._graph.object_at(saved["path"])) is not None:
             is_shared = (
                 isinstance(live, torch.Tensor) and is_dense(live) and _memory_of(live) == _memory_of(found)

@@ -36,7 +36,8 @@ _VALUES = (*CONTAINERS, *WRITTEN_AS_TEXT, *SCALARS, enum.Enum, bytearray, np.dty
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _IGNORED = re.compile(
     r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
-    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time|_initialize_hook|_load_hook"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time"
+    r"|_initialize_hook|_load_hook|_metric_attributes"
 )
 """Attributes that a framework sets again on its own, and times that mean nothing in another process."""
 
@@ -77,7 +78,7 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
     """Return the attributes and slots of an object. ``with_tensors`` adds those of a module's state dict."""
     if isinstance(value, nn.Module):
         return _members_of_module(value, with_tensors)
-    members = {key: each for key, each in getattr(value, "__dict__", {}).items() if _is_saved(key)}
+    members = {key: each for key, each in getattr(value, "__dict__", {}).items() if is_saved(key)}
     if isinstance(value, torch.optim.Optimizer):
         is_stock = library_of(type(value)) == "torch"
         return {
@@ -252,10 +253,10 @@ def _slots_of_class(kind: type) -> dict[str, Any]:
 
 
 @cache
-def _is_saved(key: object) -> bool:
+def is_saved(key: object) -> bool:
     return isinstance(key, str) and not _IGNORED.fullmatch(key)
 
 
 @cache
 def _is_saved_in_module(key: str) -> bool:
-    return key not in _MODULE_INTERNALS and _is_saved(key)
+    return key not in _MODULE_INTERNALS and is_saved(key)

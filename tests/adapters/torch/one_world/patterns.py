@@ -195,6 +195,18 @@ class Teacher(Pattern):
         self.teachers[0].weight.data[17, 3] += self.layers[2].weight.data[17, 3]
 
 
+class KeyedByParameter(Pattern):
+    def set_up(self):
+        self.by_id, self.by_object = {id(each): torch.zeros(()) for each in self.parameters()}, {}
+
+    def factor(self):
+        return 1 + self.by_id[id(self.layers[3].bias)] + self.by_object.get(self.layers[3].bias, 0)
+
+    def after_step(self, step):
+        self.by_id[id(self.layers[3].bias)] += 0.1
+        self.by_object[self.layers[3].bias] = step / 10
+
+
 class Declares:
     """Its state is in a global, and its state dict has a value that cannot be saved."""
 
@@ -318,7 +330,7 @@ class OptimizerAttributes(Pattern):
 
 
 PATTERNS = (
-    *(PrunedPermanently, ChangingBuffers, Sparsified, ViewsAndArrays, OptimizerAttributes),
+    *(KeyedByParameter, PrunedPermanently, ChangingBuffers, Sparsified, ViewsAndArrays, OptimizerAttributes),
     *(GlobalRng, OwnGenerators, FlagsAndEnums, UnusualObjects, OneOfMany, DeeplyNested, ObjectsFromTraining),
     *(SwappedAndShared, Teacher, DeclaredState, Unfrozen, Pruned, NonPersistentBuffer),
 )

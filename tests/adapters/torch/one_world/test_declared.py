@@ -11,6 +11,7 @@ pytest.importorskip("lightning")
 
 import lightning
 import torch
+import torchmetrics
 from lightning.pytorch import callbacks
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
@@ -175,6 +176,17 @@ class WithDataModule(Script):
     data_module = Curriculum
 
 
+class LogsMetricObject(Script):
+    def __init__(self):
+        super().__init__()
+        self.mean = torchmetrics.MeanMetric()
+
+    def training_step(self, batch):
+        self.mean((loss := super().training_step(batch)).detach())
+        self.log("mean", self.mean)
+        return loss * self.mean.compute()
+
+
 class Pruning(Script):
     def configure_callbacks(self):
         return callbacks.ModelPruning("l1_unstructured", amount=0.1)
@@ -206,7 +218,8 @@ def fit(script, directory, stop_at=None):
     ):
         data = script.data_module and script.data_module()
         options = {"callbacks": [Stop()], "reload_dataloaders_every_n_epochs": int(data is not None)}
-        lightning.Trainer(accelerator="cpu", max_epochs=4, barebones=True, **options).fit(
+        options |= {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        lightning.Trainer(accelerator="cpu", max_epochs=4, enable_model_summary=False, **options).fit(
             model, datamodule=data
         )
     return model.layer.weight.tolist(), steps
@@ -216,7 +229,16 @@ def fit(script, directory, stop_at=None):
     "script",
     [
         *(ModuleHooks, DatasetState, StreamState, DatasetAttributes, DatasetAttributesWithPersistentWorkers),
-        *(ObjectInHooks, HooksWithSideEffects, WithDataModule, EditsTwoRows, Pruning, Swa, Averaging),
+        *(
+            LogsMetricObject,
+            ObjectInHooks,
+            HooksWithSideEffects,
+            WithDataModule,
+            EditsTwoRows,
+            Pruning,
+            Swa,
+            Averaging,
+        ),
     ],
 )
 def test_stops_change_nothing_and_cause_no_warning(script, tmp_path, caplog):
