@@ -362,8 +362,8 @@ def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[s
                 if path == ROOTS:
                     raise LookupError(name)
                 container[key] = value
-        except DECODING_ERRORS:
-            decoder.lost.append(join(path, name))
+        except DECODING_ERRORS as error:
+            decoder.report(error, join(path, name))
 
 
 def _differs(watch: _Watch, key: str, saved: Any) -> bool:

@@ -198,9 +198,13 @@ class ObjectDecoder(Decoder):
                 if key not in live or value is not live[key]:
                     objects.assign(owner, key, value)
             except DECODING_ERRORS as error:
-                self.lost.append(error.args[0] if isinstance(error, Unrestorable) else join(path, key))
+                self.report(error, join(path, key))
                 is_complete &= live.get(key) is not None
         return is_complete
+
+    def report(self, error: Exception, path: str) -> None:
+        """Name the value at ``path`` as lost, or the item inside it that ``error`` names."""
+        self.lost.append(error.args[0] if isinstance(error, Unrestorable) else path)
 
     def load_declared(self, path: str, declaration: objects.Declaration, saved: Any) -> None:
         try:

@@ -50,7 +50,7 @@ class Network(nn.Module):
 def optimizer_of(model):
     if feature == "zero":
         return ZeroRedundancyOptimizer(network.layers[1:].parameters(), torch.optim.AdamW, lr=0.01)
-    if feature == "local_sgd":
+    if (front_end, feature) == ("checkpointer", "local_sgd"):
         return PostLocalSGDOptimizer(torch.optim.AdamW(model.parameters(), 0.01), PeriodicModelAverager(3, 2))
     return torch.optim.AdamW(model.parameters(), 0.01)
 
@@ -100,6 +100,8 @@ def with_lightning(network):
 
     common.begin()
     (module := Module()).network = network
+    if feature == "local_sgd":  # the strategy averages the weights itself
+        OPTIONS.update(ddp_comm_state=PostLocalSGDState(None, None, 2, False), model_averaging_period=3)
     options = {"accelerator": "cpu", "devices": 3, "max_epochs": 1, "barebones": True}
     lightning.Trainer(strategy=Strategy(**OPTIONS), **options).fit(module, torch.utils.data.DataLoader(rows))
 
