@@ -123,7 +123,8 @@ def test_the_unknown_fields_of_a_newer_release_are_ignored(node, caplog):
     assert not caplog.records
 
 
-def test_a_directory_whose_name_is_not_utf_8_is_accepted(tmp_path):
+def test_a_directory_whose_name_is_not_utf_8_is_accepted(tmp_path, caplog):
+    caplog.set_level("ERROR", "procguard")  # pytest-xdist cannot send a log line with this name
     with ExitStack() as stack:
         Node(stack, tmp_path / os.fsdecode(b"caf\xe9")).assert_snapshot_is_kept()
 
