@@ -39,11 +39,14 @@ def _state_with(numpy: Any) -> dict[str, Any]:
         "numpy": numpy,
         "torch": torch.get_rng_state(),
     }
-    if torch.cuda.is_initialized():
-        state["cuda"] = torch.cuda.get_rng_state()
-    # A model can span several devices. Reading a device's RNG state does not create a context on it.
-    if (module := _accelerator()) is not None and (module is not torch.cuda or module.device_count() > 1):
-        state["devices"] = [module.get_rng_state(index) for index in range(module.device_count())]
+    for module in _device_modules():
+        if not module.is_initialized():
+            continue
+        if module is torch.cuda:
+            state["cuda"] = module.get_rng_state()
+        # A model can span several devices. Reading a device's RNG state does not create a context on it.
+        if module is not torch.cuda or module.device_count() > 1:
+            state["devices"] = [module.get_rng_state(index) for index in range(module.device_count())]
     return state
 
 
@@ -83,7 +86,7 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
     random.setstate((python["version"], tuple(map(int, python["words"])), python["gauss"]))
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])
-    if (module := _accelerator()) is not None:
+    for module in (each for each in _device_modules() if each.is_initialized()):
         for index, each in enumerate(state.get("devices", ())[: module.device_count()]):
             module.set_rng_state(each, index)
     # The rank may now use a device with another index.
@@ -101,17 +104,14 @@ def preserved() -> Iterator[None]:
         restore_generators(state, 0)
 
 
-def _accelerator() -> Any:
-    """Return the module of the device type that this process has used, such as ``torch.cuda``, or None."""
-    for module in _device_modules():
-        if module.is_initialized():
-            return module
-    return None
-
-
 @cache
 def _device_modules() -> list[Any]:
-    names = dict.fromkeys(("cuda", "xpu", internals.custom_device_type()))
+    """Return the modules, such as ``torch.cuda``, of the device types that this PyTorch may have."""
+    names = [
+        "cuda",
+        *(["xpu"] if getattr(torch.version, "xpu", None) else []),
+        internals.custom_device_type(),
+    ]
     modules = [getattr(torch, name, None) for name in names]
     return [each for each in modules if hasattr(each, "is_initialized") and hasattr(each, "get_rng_state")]
 

@@ -147,7 +147,7 @@ def model_of(seed, is_opaque):
     return model
 
 
-@pytest.mark.parametrize("case", range(3))
+@pytest.mark.parametrize("case", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in (1, 2))])
 @pytest.mark.parametrize("is_opaque", [False, True])
 def test_each_attribute_comes_back_equal_or_is_named(is_opaque, case, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("procguard.adapters.torch.state.job.NAMES_MAX", 10**6)

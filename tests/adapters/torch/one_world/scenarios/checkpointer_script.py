@@ -1,6 +1,12 @@
 """A hand-written DDP loop. Under torchrun, it runs without ProcGuard."""
 
+# ruff: noqa: E402
+
 from __future__ import annotations
+
+import gc
+
+gc.disable()  # collections would take a large share of the time of the imports
 
 import os
 from contextlib import nullcontext

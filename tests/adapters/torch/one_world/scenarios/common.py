@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
 import os
@@ -94,3 +95,4 @@ def write_result(module, **facts):
     assert all(each.isfinite().all() for each in module.parameters())
     Path(f"result-{RANK}.json").write_text(json.dumps(result | facts))
     torch.distributed.barrier()
+    gc.freeze()  # speeds up the exit

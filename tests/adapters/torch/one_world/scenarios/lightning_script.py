@@ -1,6 +1,12 @@
 """An ordinary Lightning script."""
 
+# ruff: noqa: E402
+
 from __future__ import annotations
+
+import gc
+
+gc.disable()  # collections would take a large share of the time of the imports
 
 import os
 

@@ -1,6 +1,12 @@
 """An ordinary Transformers script."""
 
+# ruff: noqa: E402
+
 from __future__ import annotations
+
+import gc
+
+gc.disable()  # collections would take a large share of the time of the imports
 
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
