@@ -91,7 +91,9 @@ class Checkpointer:
         is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
         _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
         root = nn.Module() if model is None else unwrapped(model)
-        job = JobState(model, optimizers, ScriptObjects(lambda: {"model": root}), declared=objects)
+        # These scripts choose what to save, and may count on a restart to rebuild the caches of their model.
+        discovered = ScriptObjects(lambda: {"model": root}, is_cautious=True)
+        job = JobState(model, optimizers, discovered, declared=objects)
         settings = _settings_of(job.model, objects)
         with _keeping_training_mode(root):
             self._session = Session(options, job, settings, stop_signals=stop_signals, timeout=timeout)

@@ -77,6 +77,7 @@ class Attributes:
     Args:
         saved, excluded, data: see ``ObjectGraph``.
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
+        is_cautious: see ``ObjectDecoder``.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
     """
 
@@ -90,9 +91,10 @@ class Attributes:
         excluded: Iterable[Any] = (),
         data: Collection[str] = (),
         always: Iterable[tuple[Any, str]] = (),
+        is_cautious: bool = False,
         is_loader: bool = False,
     ) -> None:
-        self._roots = roots
+        self._roots, self._is_cautious = roots, is_cautious
         self.graph = ObjectGraph(
             roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
         )
@@ -285,7 +287,7 @@ class Attributes:
         return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
 
     def _load_members(self, record: AttributesRecord) -> ObjectDecoder:
-        decoder, aliases = ObjectDecoder(self.graph), []
+        decoder, aliases = ObjectDecoder(self.graph, is_cautious=self._is_cautious), []
         for path, members in record["members"].items():
             owner, reported = self._owner_at(path), len(decoder.lost)
             aliases += [(path, key, each) for key, each in members.items() if tag_of(each) == "alias"]

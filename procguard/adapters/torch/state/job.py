@@ -66,6 +66,7 @@ class ScriptObjects:
     excluded: Sequence[Any] = ()
     data: Collection[str] = ()
     always: Sequence[tuple[Any, str]] = ()
+    is_cautious: bool = False
 
 
 class JobState:
@@ -128,6 +129,7 @@ class JobState:
             excluded=[*self.optimizers, *self.objects.values(), *objects.excluded],
             data=objects.data,
             always=objects.always,
+            is_cautious=objects.is_cautious,
         )
 
     def step_ended(self) -> None:

@@ -141,12 +141,17 @@ class ObjectEncoder(Encoder):
 class ObjectDecoder(Decoder):
     """Decodes the values of one snapshot.
 
+    Args:
+        is_cautious: if a member of an object is lost, leave all of its scalars alone, not only its flags.
+            They may describe that member, as the length of a cache does.
+
     Attributes:
         lost: the paths of the values that could not be restored.
     """
 
-    def __init__(self, graph: ObjectGraph) -> None:
+    def __init__(self, graph: ObjectGraph, *, is_cautious: bool = False) -> None:
         super().__init__()
+        self._is_cautious = is_cautious
         self.lost: list[str] = []
         self._graph, self._path = graph, list[str]()
         self._objects: dict[int, Any] = {}
@@ -173,16 +178,18 @@ class ObjectDecoder(Decoder):
         finally:
             self._path, self._in_place, self._is_declared = outer
 
-    def load_members(self, path: str, owner: Any, saved: dict[str, Any], replaced: set[str]) -> bool:
-        """Set the members of an object, and return whether all of them were restored.
+    def load_members(self, path: str, owner: Any, saved: dict[str, Any], replaced: set[str]) -> None:
+        """Set the members of an object.
 
         ``replaced`` has the keys to which training assigned a new container or tensor.
         """
         live = objects.members_of(owner) | objects.members_of(owner, with_tensors=True)
         is_complete = True
         # A flag such as ``is_open`` would keep its owner from creating a missing object again.
-        for key in sorted(saved, key=lambda key: _is_flag(key, saved[key])):
-            if not is_complete and _is_flag(key, saved[key]) and live.get(key) is not saved[key]:
+        kinds = SCALARS if self._is_cautious else {bool}
+        flags = {key for key, each in saved.items() if type(each) in kinds and key != "training"}
+        for key in sorted(saved, key=flags.__contains__):
+            if not is_complete and key in flags and live.get(key) is not saved[key]:
                 self.lost.append(join(path, key))
                 continue
             try:
@@ -199,8 +206,7 @@ class ObjectDecoder(Decoder):
                     objects.assign(owner, key, value)
             except DECODING_ERRORS as error:
                 self.report(error, join(path, key))
-                is_complete &= live.get(key) is not None
-        return is_complete
+                is_complete &= live.get(key) is not None and not self._is_cautious
 
     def report(self, error: Exception, path: str) -> None:
         """Name the value at ``path`` as lost, or the item inside it that ``error`` names."""
@@ -348,10 +354,6 @@ def _memory_of(tensor: torch.Tensor) -> object:
     if is_dtensor(tensor) or not tensor.numel():
         return object()
     return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _is_flag(key: str, saved: Any) -> bool:
-    return type(saved) is bool and key != "training"
 
 
 def _can_create(kind: type) -> bool:

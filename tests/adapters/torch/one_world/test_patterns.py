@@ -142,3 +142,18 @@ def test_a_module_in_the_state_of_a_checkpointer_keeps_its_attributes(tmp_path):
             metric.total = metric.total + 1
             saver.end_step()
     assert metric.total == 2
+
+
+def test_a_checkpointer_lets_a_model_rebuild_a_cache_that_cannot_be_saved(tmp_path):
+    class Cached(Pattern):
+        def set_up(self):
+            self.cached_length, self.cache = 0, None
+
+        def factor(self):
+            if self.cached_length != 4:
+                self.cached_length, self.cache = 4, torch.eye(4).to_sparse()
+            return self.cache.sum() / 4
+
+    expected, _ = run(with_checkpointer, Cached, None, tmp_path)
+    run(with_checkpointer, Cached, tmp_path / "run", tmp_path, stop_at=3)
+    assert run(with_checkpointer, Cached, tmp_path / "run", tmp_path) == (expected, list(range(4, STEPS + 1)))
