@@ -90,10 +90,9 @@ def class_facts(name, cls):
     members = set()
     for base in filter(is_own, cls.__mro__):
         members |= {*vars(base), *vars(base).get("__annotations__", ())}
-        if not is_own(base.__init__):  # PyTorch's has an assignment in a comment
-            continue
         with suppress(OSError, TypeError):  # a generated constructor has no source
-            members.update(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(base.__init__)))
+            source = re.sub(r"(?m)^\s*#.*", "", inspect.getsource(base.__init__))
+            members.update(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", source))
     for member in sorted(members):
         if not member.startswith(("_", "model_")) or member in ("__enter__", "__iter__", "__len__"):
             yield f"{name}.{member}"

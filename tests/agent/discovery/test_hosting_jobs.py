@@ -28,7 +28,7 @@ from pathlib import Path
 import numpy as np
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
-from procguard.snapshots.server.client import announce_directory
+from procguard.snapshots.keeper import announce_directory  # this path also exists in earlier releases
 
 name, rate, state = sys.argv[1], float(sys.argv[2]), {"total": np.zeros(1)}
 if "DIRECTORY" in os.environ:

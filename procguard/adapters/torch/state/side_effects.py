@@ -41,8 +41,8 @@ class AttributeBackup:
                 elif key not in now or now[key] is not before[key]:
                     objects.assign(owner, key, before[key])
         for container, items in () if only_scalars else self._items:
-            now = _items_of(container)
-            if len(now) != len(items) or any(map(operator.is_not, now, items)):
+            current = _items_of(container)
+            if len(current) != len(items) or any(map(operator.is_not, current, items)):
                 pairs = zip(items[::2], items[1::2], strict=False)
                 objects.refilled(container, dict(pairs) if isinstance(container, dict) else items)
 
