@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -44,11 +44,13 @@ class Training:
         options: its checkpoint settings, named as in ``Checkpointer``.
         earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
         steps: how far this one has come.
+        parts: further parts of its state, by name. Add them before the framework's loop begins.
     """
 
     options: dict[str, Any]
     earlier_steps: int
     steps: int = 0
+    parts: dict[str, Any] = field(default_factory=dict)
 
 
 class ModeChoice:

@@ -62,7 +62,8 @@ class TrainerSession:
         self._training = training
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
         objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded])
-        state = JobState(model, self._optimizers, objects, parts={"registered": manager.registered, **parts})
+        parts = {"registered": manager.registered, **parts, **training.parts}
+        state = JobState(model, self._optimizers, objects, parts=parts)
         settings = ScriptSettings()
         settings.add_training(state.model.model, state.model.optimizer)
         self._session = Session(
