@@ -45,12 +45,14 @@ class Training:
         earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
         steps: how far this one has come.
         parts: further parts of its state, by name. Add them before the framework's loop begins.
+        is_repeating: whether a resume is running hooks that had already run before the snapshot.
     """
 
     options: dict[str, Any]
     earlier_steps: int
     steps: int = 0
     parts: dict[str, Any] = field(default_factory=dict)
+    is_repeating: bool = False
 
 
 class ModeChoice:
@@ -62,7 +64,7 @@ class ModeChoice:
         self._is_training = self._was_interrupted = False
 
     @cached_property
-    def _directory(self) -> Location | None:
+    def directory(self) -> Location | None:
         from procguard.snapshots.options import CheckpointOptions
 
         options = CheckpointOptions.pop_from(dict(self._options))
@@ -75,10 +77,10 @@ class ModeChoice:
 
         settings = TrainerSettings.read()
         is_possible = is_alone(settings, None, 1) and self._options.keys() <= CHECKPOINTER_OPTIONS
-        was_one_world = _was_one_world(self._directory) if self._directory else None
+        was_one_world = _was_one_world(self.directory) if self.directory else None
         if was_one_world and not is_possible:
             raise UsageError(
-                f"checkpoint_dir {str(self._directory)!r} holds a job without replicas, and this job needs a "
+                f"checkpoint_dir {str(self.directory)!r} holds a job without replicas, and this job needs a "
                 "Manager; run it with its earlier options, or choose another directory"
             )
         return is_possible and (not settings.is_elastic if was_one_world is None else was_one_world)
@@ -86,9 +88,9 @@ class ModeChoice:
     @contextmanager
     def next_training(self) -> Iterator[Training | None]:
         """Yield None if the training is not saved."""
-        if self._directory is None:
+        if self.directory is None:
             _log.warning("ProcGuard auto-prepare saves nothing, and cannot resume; add --checkpoint-dir")
-        if self._directory is None or self._is_training:  # a callback may train a model of its own
+        if self.directory is None or self._is_training:  # a callback may train a model of its own
             yield None
             return
         options = self._options | {"checkpoint_dir": str(self._directory_of(self._completed + 1))}
@@ -101,8 +103,8 @@ class ModeChoice:
             self._is_training = False
 
     def _directory_of(self, number: int) -> Location:
-        assert self._directory is not None
-        return self._directory if number == 1 else self._directory / f"training-{number}"
+        assert self.directory is not None
+        return self.directory if number == 1 else self.directory / f"training-{number}"
 
     def check_at_exit(self) -> None:
         """Fail if the script has skipped a training, since a later one has then resumed the wrong state."""
