@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
@@ -64,6 +65,9 @@ class DesiredState:
         self._dependency_timeout_s = dependency_timeout_s
         self._start_lock = threading.RLock()
         """Keeps a start from racing with ``stop`` or ``record_finished``."""
+        self._stopping: Counter[str] = Counter()
+        """The workers that ``stop`` is waiting for."""
+        self._stop_ended = threading.Condition()
         self.start_queue = StartQueue(
             workers, clock, self._start_if_wanted, self._on_dependency_failed, auto_recovery=recovers
         )
@@ -80,11 +84,18 @@ class DesiredState:
 
     def stop(self, worker_ids: Collection[str], force: bool = False) -> set[str]:
         """Mark these workers as unwanted and stop them. Returns those that could not be stopped."""
-        with self._start_lock:
-            self._update_records(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
-        if force:
-            return self._workers.stop(worker_ids, StopReason.OPERATOR, force)
-        return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
+        with self._stop_ended:
+            self._stopping += Counter(worker_ids)
+        try:
+            with self._start_lock:
+                self._update_records(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
+            if force:
+                return self._workers.stop(worker_ids, StopReason.OPERATOR, force)
+            return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
+        finally:
+            with self._stop_ended:
+                self._stopping -= Counter(worker_ids)
+                self._stop_ended.notify_all()
 
     def is_wanted(self, worker_id: str) -> bool:
         """Return True unless an operator has stopped the worker, or a configuration reload has removed it."""
@@ -267,7 +278,10 @@ class DesiredState:
         Args:
             among: the workers to check, or None for all workers.
         """
-        views = {w: view for w, view in self._workers.views().items() if among is None or w in among}
+        with self._stop_ended:
+            # A worker that an operator is stopping must not be stopped twice, or before its dependents.
+            self._stop_ended.wait_for(lambda: not any(among is None or w in among for w in self._stopping))
+            views = {w: view for w, view in self._workers.views().items() if among is None or w in among}
         self._workers.stop(
             [w for w, view in views.items() if view.is_alive and view.wanted is False], StopReason.OPERATOR
         )

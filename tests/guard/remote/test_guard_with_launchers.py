@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -188,6 +189,23 @@ def test_stop_start_restart_and_kill_commands_are_forwarded_to_the_agent_of_a_re
         assert client.ask("restart", ids=["remote"]) == {"remote": True}
         assert client.ask("kill", ids=["remote"], signal="USR1") == {"remote": True}
     assert agent.verbs == ["stop", "start", "stop", "start", "signal"]
+
+
+def test_a_reconnect_during_an_operators_stop_does_not_send_a_second_stop(new_guard: GuardFactory) -> None:
+    guard = new_guard()
+    launchers = guard.remote_workers.launchers
+    agent = FakeLauncher(launchers)
+    agent.register()
+    agent.silent = True
+    with ThreadPoolExecutor() as pool:
+        pool.submit(guard.failure_handler.stop, ["remote"])
+        until(lambda: launchers.answer("remote", 0).commands)
+        reconnect = pool.submit(guard.failure_handler.bring_back, "remote")
+        wait([reconnect], timeout=0.1)  # lets it reach the worker, which is still running
+        agent.silent = False
+        agent.beat()
+    reconnect.result()
+    assert agent.verbs == ["stop"]
 
 
 def test_recovery_completes_without_an_unreachable_agent_which_gets_its_commands_on_reconnect(
