@@ -42,6 +42,7 @@ _ADDRESS = re.compile(
     r"(?::(?P<port>[0-9]{1,5}))?/?",
     re.IGNORECASE | re.ASCII,
 )
+_SECONDS_BY_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600}
 _FLAGS = {
     "1": True,
     "true": True,
@@ -137,6 +138,20 @@ def parse_seconds(text: str) -> timedelta:
 def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto", "off"]:
     """Parse a duration in seconds, ``auto`` (learn the timeout from step times), or ``off``."""
     return cast(Literal["auto", "off"], text) if text in ("auto", "off") else parse_seconds(text)
+
+
+def parse_steps_or_duration(text: str) -> int | timedelta:
+    """Parse a number of steps, such as ``500``, or a duration with a unit, such as ``90s`` or ``1.5h``."""
+    if match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?) ?(s|m|min|h)?", text.strip()):
+        number, unit = match.groups()
+        if unit and float(number):
+            return timedelta(seconds=float(number) * _SECONDS_BY_UNIT[unit])
+        if number.isdecimal() and int(number):
+            return int(number)
+    raise UsageError(
+        f"{_repr(text)} is not a valid interval; expected a number of steps, such as 500, or a duration, "
+        "such as 90s, 10m or 1h"
+    )
 
 
 OnNonfinite = Literal["ignore", "warn", "exclude"]
@@ -307,6 +322,12 @@ class TrainerSettings:
     """Whether the number of nodes may change while the job runs."""
     seed_micro_batches: bool | None = _variable("PROCGUARD_SEED_MICRO_BATCHES", parse_flag)
     """The default of that option in ``auto_prepare``."""
+    checkpoint_every: int | timedelta | None = _variable(
+        "PROCGUARD_CHECKPOINT_EVERY", parse_steps_or_duration
+    )
+    """The default of the ``checkpoint_every`` argument."""
+    keep_checkpoints: int | None = _variable("PROCGUARD_KEEP_CHECKPOINTS", integer_parser(1))
+    """The default of the ``keep_checkpoints`` argument."""
 
     @property
     def group(self) -> str:

@@ -6,7 +6,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
 - ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
-- ``joining`` applies ``--auto-prepare``, and warns about a replica that trains on its own.
+- ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
   that has already imported the script's packages.
@@ -37,18 +37,20 @@ def install() -> None:
         standby.serve()
     settings = take_settings()
     is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
-    if settings.get("auto_prepare") or is_replicated:
+    if settings.get("auto_prepare") or settings.get("reports_updates") or is_replicated:
         from . import joining
 
         if settings.get("auto_prepare"):
             joining.auto_prepare()
         if is_replicated and os.environ.get("RANK") == "0":
             joining.warn_at_first_independent_step()
+        elif settings.get("reports_updates") and settings["prefix"].endswith("/0"):
+            joining.report_first_step(settings["prefix"])
     try:
         from . import build_lock, monitor, tracebacks
 
         build_lock.install()
-        tracebacks.install(settings["prefix"])
+        tracebacks.install(settings["prefix"], settings.get("python"))
         monitor.Monitor(settings).start()
     except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
         print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)

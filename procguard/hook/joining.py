@@ -5,7 +5,8 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from functools import wraps
+from contextlib import suppress
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -14,6 +15,7 @@ else:
     from .after_import import after_import
 
 USAGE = 2
+UPDATED_SUFFIX = ".updated"
 TRAINER_MODULE = "procguard.client.manager"
 """A process that has not imported this module cannot have joined."""
 NOT_JOINED = (
@@ -29,7 +31,7 @@ def auto_prepare() -> None:
     except (ImportError, SyntaxError) as error:
         print(
             f"procguard-run: --auto-prepare cannot load ProcGuard in {sys.executable} ({error}). Install it "
-            "for that interpreter.",
+            "for that interpreter, or set PYTHON_EXEC to one that has it.",
             file=sys.stderr,
             flush=True,
         )
@@ -38,6 +40,26 @@ def auto_prepare() -> None:
 
 def warn_at_first_independent_step() -> None:
     after_import("torch.optim.optimizer", _watch_optimizers)
+
+
+def report_first_step(prefix: str) -> None:
+    """The launcher warns if the script has not used its checkpoint directory by then."""
+    after_import("torch.optim.optimizer", partial(_mark_first_step, f"{prefix}{UPDATED_SUFFIX}"))
+
+
+def _mark_first_step(path: str, module: Any) -> None:
+    is_marked = False
+
+    def after_step(*_: Any) -> None:
+        nonlocal is_marked
+        if not (torch.compiler.is_compiling() or is_marked):
+            is_marked = True
+            with suppress(OSError):
+                open(path, "ab").close()
+
+    torch: Any = sys.modules["torch"]
+    if torch.__version__ >= "2.3":  # has ``is_compiling``; PyTorch's version compares by number
+        module.register_optimizer_step_post_hook(after_step)
 
 
 def _watch_optimizers(module: Any) -> None:

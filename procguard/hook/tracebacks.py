@@ -18,9 +18,13 @@ from .joining import USAGE
 from .locations import is_installed
 
 LOG_NAME, SUFFIX = "traceback.log", ".error"
+OTHER_ENVIRONMENT = (
+    "procguard-run: the script ran with the launcher's Python, {}. If its packages are in another "
+    "environment, set PYTHON_EXEC to the python of that environment."
+)
 
 
-def install(prefix: str) -> None:
+def install(prefix: str, launchers_python: str | None = None) -> None:
     previous, pid, agent = sys.excepthook, os.getpid(), os.getppid()
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     is_quiet = os.environ.get("LOGLEVEL", "").upper() != "DEBUG"
@@ -36,6 +40,9 @@ def install(prefix: str) -> None:
                 )
                 return
         previous(kind, error, trace)
+        is_first = prefix.endswith("/0") and is_worker
+        if isinstance(error, ModuleNotFoundError) and sys.executable == launchers_python and is_first:
+            print(OTHER_ENVIRONMENT.format(sys.executable), file=sys.stderr, flush=True)
 
     def excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if _needs_usage_code(error):

@@ -177,6 +177,9 @@ class LaunchRecord(Struct):
     outage: tuple[Text, Time] | None = None
     """The storage error that delayed the last feed's lighthouse, and for how long."""
 
+    warnings: Annotated[dict[Text, Text], _BOUNDED] = {}
+    """Problems other than incidents, by topic, such as failing snapshots or a resume that differs."""
+
     @property
     def all_incidents(self) -> list[Incident]:
         return list(merge(self.incidents, self.divergences, key=lambda each: each.at))

@@ -76,6 +76,7 @@ class Recorder:
         self._began_at, self._origin = time.time(), time.monotonic()
         self._journal, self._lock = Journal(self._token), threading.Lock()
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
+        self._warnings: dict[str, str] = {}
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
@@ -158,6 +159,16 @@ class Recorder:
         """Tell all nodes why the lighthouse that this node is starting could not start earlier."""
         note = described(EventKind.NOTE, "", (), problem)
         self._queue(note._replace(seconds=seconds, cause=EventCause.STORAGE))
+
+    def set_warning(self, topic: str, text: str) -> None:
+        """Replace the warning on ``topic``. An empty text withdraws it."""
+        with self._lock:
+            self._warnings = self._warnings | {topic: text}
+
+    @property
+    def previous_step(self) -> int | None:
+        """The step at which the previous launch was interrupted, once that has been read."""
+        return self._previous_step
 
     def incidents(self) -> list[Incident]:
         """Return this launch's incidents, oldest first."""
@@ -286,6 +297,9 @@ class Recorder:
             with self._lock:
                 own = self._journal.record
                 own.launched_at = own.launched_at or min(self._began_at, own.began_at or self._began_at)
+                own.warnings = {
+                    topic: text for topic, text in (own.warnings | self._warnings).items() if text
+                }
                 record = deepcopy(own)
             record.serial, record.updated_at, record.outcome = self._serial + 1, self._now(), self._outcome
             store.write_launch(storage, self._name, record)

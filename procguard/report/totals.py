@@ -23,6 +23,7 @@ from procguard.report.record import (
     Span,
     goodput,
 )
+from procguard.system.text import printable
 
 RESUMED_WITHIN_S = 3600.0
 """The time between two launches is lost only if the job resumed within this time."""
@@ -119,7 +120,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     hosts: Counter[str] = Counter()
     for each in records:
         hosts.update(each.host_failures)
-    warnings = []
+    warnings = list(_warnings(records))
     if unreadable := len(stored) - len(records):
         warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
     if unlisted := failures - sum(each.kind == "failure" for each in incidents):
@@ -143,6 +144,12 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         [pause for each in records for pause in each.pauses][-SPANS_MAX:],
         warnings,
     )
+
+
+def _warnings(records: Sequence[LaunchRecord]) -> Iterator[str]:
+    for number, each in enumerate(records, 1):
+        prefix = f"Launch {number}: " if len(records) > 1 else ""
+        yield from (prefix + printable(text) for text in each.warnings.values())
 
 
 def _is_listed(incident: Incident, launch: LaunchRecord) -> bool:

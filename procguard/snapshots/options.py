@@ -49,14 +49,20 @@ class CheckpointOptions:
     def pop_from(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
         """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set.
 
-        ``checkpoint_dir`` defaults to ``PROCGUARD_CHECKPOINT_DIR``.
+        ``checkpoint_dir``, ``checkpoint_every`` and ``keep_checkpoints`` default to the launcher's options.
         """
+        settings = TrainerSettings.read()
         values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
-        if (directory := given.pop("checkpoint_dir", TrainerSettings.read().checkpoint_dir)) is None:
+        if (directory := given.pop("checkpoint_dir", settings.checkpoint_dir)) is None:
             if given:
                 raise UsageError(f"{next(iter(given))} requires checkpoint_dir; pass a directory")
             return None
+        defaults = {
+            "checkpoint_every": settings.checkpoint_every,
+            "keep_checkpoints": settings.keep_checkpoints,
+        }
+        given = {name: value for name, value in defaults.items() if value is not None} | given
         name = os.fspath(directory) if isinstance(directory, (str, os.PathLike)) else None
         if not isinstance(name, str) or not name or "\0" in name:
             raise UsageError(

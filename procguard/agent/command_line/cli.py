@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from procguard.agent.command_line import slurm
 from procguard.agent.command_line.job_plan import build_plan
@@ -46,8 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
                     slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
-                if line.options["seed_micro_batches"]:
-                    os.environ["PROCGUARD_SEED_MICRO_BATCHES"] = "1"
+                os.environ.update(_script_defaults(line.options))
                 status = _launch(build_plan(line, os.environ), console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
@@ -68,6 +68,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with log_output(LOG_FORMAT, "WARNING"):
             stand_in.finish(status)
     raise SystemExit(status)
+
+
+def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the environment variables for the options that only the workers use."""
+    variables = {
+        "PROCGUARD_SEED_MICRO_BATCHES": int(options["seed_micro_batches"]),
+        "PROCGUARD_CHECKPOINT_EVERY": options["checkpoint_every"],
+        "PROCGUARD_KEEP_CHECKPOINTS": options["keep_checkpoints"],
+    }
+    return {name: str(value) for name, value in variables.items() if value}
 
 
 def _launch(plan: JobPlan, console: LaunchConsole) -> int:

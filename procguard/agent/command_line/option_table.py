@@ -84,6 +84,23 @@ OPTIONS = (
         "N",
     ),
     Option(
+        "checkpoint-every",
+        WORKERS,
+        "How often to write a checkpoint, unless the script sets checkpoint_every: a number of steps, or a "
+        "duration such as 90s, 10m or 1h.  [default: 10m]",
+        values.interval,
+        None,
+        "INTERVAL",
+    ),
+    Option(
+        "keep-checkpoints",
+        WORKERS,
+        "How many checkpoints to keep, unless the script sets keep_checkpoints.  [default: 3]",
+        values.integer(1),
+        None,
+        "N",
+    ),
+    Option(
         "seed-micro-batches",
         WORKERS,
         "With --auto-prepare and --replicas, seed dropout and augmentation by the batch, so that failures do "

@@ -20,6 +20,7 @@ from procguard.errors import UsageError
 
 OPTION_ENV_TEMPLATE = "PET_{}"
 ABBREVIATIONS = {
+    **{f"--{'checkpoint-'[:length]}": "--checkpoint-dir" for length in range(1, len("checkpoint-") + 1)},
     "--p": "--progress-timeout",
     "--pr": "--progress-timeout",
     "--re": "--redirects",

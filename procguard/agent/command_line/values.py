@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from procguard.env import parse_steps_or_duration
 from procguard.errors import UsageError
 from procguard.snapshots.storage.locations import BucketUrl, locate
 from procguard.system.signals import signal_number
@@ -80,6 +81,12 @@ def seconds(value: str) -> float:
 
 def seconds_or_auto(value: str) -> float | str:
     return value if value == "auto" else seconds(value)
+
+
+def interval(value: str) -> str:
+    """Validate a number of steps or a duration. The workers get it as text."""
+    parse_steps_or_duration(value)
+    return value
 
 
 def one_of(*words: str) -> ValueParser:

@@ -23,6 +23,7 @@ from procguard.agent.discovery.torch_rendezvous import TorchRendezvous
 from procguard.agent.group import machine
 from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind, Phase
 from procguard.agent.group.monitor import WorkerMonitor
+from procguard.agent.group.protection import ProtectionWatch
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.group.runner import WorkerRunner
 from procguard.agent.hangs.investigator import Stall
@@ -144,6 +145,7 @@ class GroupLoop:
                     self._monitor.check(
                         is_round_active=self._machine.phase in (Phase.RUNNING, Phase.FINISHED)
                     )
+                    self._protection.check()
                     self._link.report(self._state.round.number, self._hangs.last_step)
                     timeout_s = min(self._hangs.interval_s, self._log_long_wait(), self._save_if_waiting())
                     event = None
@@ -189,6 +191,9 @@ class GroupLoop:
             spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
         )
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
+        self._protection = ProtectionWatch(
+            plan, state, self._monitor.hook, self._runner.snapshots, self._console
+        )
         if self._preload is not None:
             self._runner.use_standby(self._standby, self._preload, stack)
         return record
@@ -198,6 +203,7 @@ class GroupLoop:
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
             self._monitor.reporter.running()
+            self._protection.stop_watching()
             event = machine.Adopted(record.round, running)
         elif record:
             while not self._inbox.empty():  # discard exit events from the previous agent's workers
@@ -237,6 +243,7 @@ class GroupLoop:
         self._calls.end(outcome)
         self._runner.output.end_round()
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
+        self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
         self._console.is_stopped = outcome.signal is not None
         is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
         self._console.has_left = is_alone and self._plan.max_nodes > 1
@@ -326,6 +333,7 @@ class GroupLoop:
                 self._monitor.record_exits()
                 if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
                     self._monitor.reporter.failed()
+                    self._protection.explain_failure()
                 self._step(event)
             case machine.Signaled():
                 self._console.stop(event.number)

@@ -70,6 +70,7 @@ class WorkerMonitor:
             hosts_store=plan.on_agent_death == "kill",
             interval_s=hangs.interval_s,
             auto_prepare=plan.auto_prepare,
+            reports_updates=bool(plan.checkpoint_dir and not plan.replicas),
         )
         self.reporter = EventReporter(link.console, state, hangs, self.hook)
         self.investigator = Investigator(

@@ -96,6 +96,7 @@ class WorkerRunner:
     def begin_round(self, round_: Round) -> None:
         """Flush the previous round's output, and assign the workers their ranks and log files."""
         self.output.end_round()
+        self.snapshots.has_begun_resume = False
         self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
         with self._events.duration("ASSIGN_WORKER_RANKS"):
             self._state.begin(round_, self.preparation.files(round_))

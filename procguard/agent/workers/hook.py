@@ -15,6 +15,7 @@ import logging
 import os
 import socket
 import subprocess
+import sys
 import threading
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
@@ -25,7 +26,7 @@ from typing import Any
 from procguard import hook
 from procguard.env import Variable
 from procguard.errors import UsageError
-from procguard.hook import channel, tracebacks
+from procguard.hook import channel, joining, tracebacks
 from procguard.system.fork_lock import fork_lock
 from procguard.system.threads import start_thread
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
@@ -50,6 +51,7 @@ class WorkerHook:
             ``diagnose`` or ``log_imports`` is set.
         interval_s: How often workers check their collectives for progress.
         auto_prepare: Whether workers call ``auto_prepare()`` before the script starts.
+        reports_updates: Whether a worker reports its first optimizer step.
     """
 
     def __init__(
@@ -61,10 +63,11 @@ class WorkerHook:
         hosts_store: bool,
         interval_s: float,
         auto_prepare: bool = False,
+        reports_updates: bool = False,
     ) -> None:
         self.diagnosis_enabled = diagnose
         self._settings = {"diagnose": diagnose, "log_imports": log_imports, "interval_s": interval_s}
-        self._settings["auto_prepare"] = auto_prepare
+        self._settings |= {"auto_prepare": auto_prepare, "reports_updates": reports_updates}
         self._directory: Path | None = None
         self._store: StoreHost | None = None
         if diagnose or log_imports or auto_prepare:
@@ -93,6 +96,10 @@ class WorkerHook:
                 errors.append(json.loads(path.read_bytes()))
                 path.unlink()
         return errors
+
+    def has_updated(self) -> bool:
+        """Return whether an optimizer of local rank 0 has made a step in this round."""
+        return self._directory is not None and os.path.exists(f"{self._directory}/0{joining.UPDATED_SUFFIX}")
 
     def repair(self) -> None:
         """Recreate the socket directory if it was deleted. The hooks then recreate their own files in it."""
@@ -124,6 +131,7 @@ class WorkerHook:
             **self._settings,
             "path": STARTUP_DIRECTORY,
             "prefix": f"{self._directory}/{local_rank}",
+            "python": sys.executable,
             "progress": progress_socket,
             "store": f"{self._directory}/{STORE_SOCKET}" if self._store else "",
         }

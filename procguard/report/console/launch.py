@@ -47,6 +47,7 @@ class LaunchConsole:
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
         self.closing_remarks: list[str] = []
+        self._warnings: dict[str, str] = {}
         self._is_framed, self._relay = is_command, relay
         self._opening_remarks: list[str] = []
         self._opened_at: float | None = None
@@ -58,6 +59,13 @@ class LaunchConsole:
             self._opening_remarks.append(text)
         else:
             _log.warning("%s", text)
+
+    def set_warning(self, topic: str, text: str) -> None:
+        """Keep ``text`` for the last line and the report. An empty text withdraws that of ``topic``."""
+        if text != self._warnings.get(topic, ""):
+            self._warnings[topic] = text
+            if self.recorder is not None:
+                self.recorder.set_warning(topic, text)
 
     def open(self, text: str, command: str = "") -> None:
         """Log the first line, once. It ends with ``command``, so that the user can copy it."""
@@ -112,6 +120,7 @@ class LaunchConsole:
         summary, outcome = self._summary, self._outcome(exit_code)
         step, duration_s = self.step or (summary.step if summary else 0), time.monotonic() - self._opened_at
         remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
+        remarks += self._warnings.values()
         has_left = self.has_left and outcome != "finished"
         # The writer adds the figures so far, because all other nodes may be leaving as well.
         if has_left and not (outcome == "stopped" and summary and summary.is_stored):

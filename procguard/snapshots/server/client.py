@@ -18,9 +18,11 @@ from procguard.snapshots.server import messages
 from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate, WorkerUpdate
 from procguard.snapshots.slots import Slot
 from procguard.snapshots.storage.locations import Location
+from procguard.system.text import abridge, printable
 from procguard.system.threads import start_thread
 
 POLL_S = 0.05
+WARNING_CHARS_MAX = 1000
 
 _log = logging.getLogger(__name__)
 
@@ -67,6 +69,9 @@ class SnapshotClient:
     def announce_finish(self, step: int) -> None:
         """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
         self._update(WorkerUpdate(finished=step))
+
+    def announce_warning(self, topic: str, text: str) -> None:
+        self._update(WorkerUpdate(warning=(printable(topic), abridge(printable(text), WARNING_CHARS_MAX))))
 
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""

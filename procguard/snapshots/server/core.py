@@ -36,10 +36,14 @@ class SnapshotServer:
 
     Attributes:
         stop_requested: becomes True when a worker reports that it is exiting on request.
+        warnings: the workers' latest warning on each topic. It is empty once they have withdrawn it.
+        has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
     """
 
     def __init__(self) -> None:
         self.stop_requested = False
+        self.warnings: dict[str, str] = {}
+        self.has_begun_resume = False
         self._store = SnapshotStore()
         self._writer = SnapshotWriter(self._store)
         self._node = uuid4().hex
@@ -74,6 +78,11 @@ class SnapshotServer:
     def relaunch_step(self) -> int | None:
         """After ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved."""
         return self._writer.relaunch_step
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any worker has named a checkpoint directory."""
+        return bool(self._store.paths)
 
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
@@ -154,6 +163,7 @@ class SnapshotServer:
             mirror_service.serve_trainer(connection)
             return
         if request.ranks:  # the new workers resume, which writes whatever is still needed
+            self.has_begun_resume = True
             mirror_service.end_session()
             self._writer.cancel_save()
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
@@ -184,6 +194,8 @@ class SnapshotServer:
             self._store.record_earlier_steps(path, update.earlier)
         elif update.finished is not None:
             self._writer.record_finish(path, update.finished)
+        elif update.warning is not None:
+            self.warnings[update.warning[0]] = update.warning[1]
 
     def _save_abandoned_directories(self, new: Location) -> None:
         """Report and save the state of earlier attempts, if a restarted script has chosen a new directory."""

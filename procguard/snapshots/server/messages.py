@@ -66,6 +66,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """The number of steps of the script's earlier trainings, which the launcher's count includes."""
     finished: int | None = None
     """From rank 0: the job has ended normally with the checkpoint of this step."""
+    warning: tuple[str, str] | None = None
+    """A topic, and a text for the launcher's last line and its report. An empty text withdraws the topic."""
 
 
 class ServerUpdate(Struct, frozen=True):
