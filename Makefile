@@ -215,13 +215,14 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 	touch $@
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
-# DeepSpeed has a directory of its own, because Accelerate imports it wherever it is installed.
+# Some packages have directories of their own, because the frameworks import them wherever they are installed.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
 		trl peft sentence-transformers 'jsonargparse[signatures]' \
 		hjson py-cpuinfo einops msgpack ninja --editable '.[bucket,dev,lightning,transformers,torchft]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
+	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/quantization bitsandbytes==0.51.0 torchao==0.18.0
 	touch $@
 
 # ProcGuard and what it is measured beside. PyTorch comes first: pip then takes it as it is.

@@ -38,6 +38,7 @@ PURE = {
     "report.journal",
     "report.record",
     "report.totals",
+    "snapshots.fingerprints",
     "lighthouse.incidents.feed",
     "lighthouse.incidents.feed_events",
     "agent.checks.rules",

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.fingerprint_format import fingerprint_file
 from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
 from procguard.system.decoding import resolved
 from procguard.system.kernel_calls import memfd_create, posix_fallocate
@@ -35,6 +37,8 @@ RESUMES_MAX = 2
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
 _RESUMES = struct.Struct("<Q")
+_FINGERPRINT_START, _LENGTH_BYTES = _HEADER.size + _RESUMES.size, 2
+FINGERPRINT_BYTES_MAX = DATA_START - _FINGERPRINT_START - _LENGTH_BYTES
 
 
 class Overwritten(CheckpointError):
@@ -83,7 +87,7 @@ class Slot:
 
     def clear(self) -> None:
         """Mark the slot as empty."""
-        os.pwrite(self.descriptor, bytes(_HEADER.size + _RESUMES.size), 0)
+        os.pwrite(self.descriptor, bytes(_FINGERPRINT_START + _LENGTH_BYTES), 0)
 
     def seal(self, index: Index, start: int) -> None:
         """Write the index at byte offset ``start``, after the chunks, and mark the slot as complete."""
@@ -115,6 +119,19 @@ class Slot:
     @resumes.setter
     def resumes(self, count: int) -> None:
         os.pwrite(self.descriptor, _RESUMES.pack(count), _HEADER.size)
+
+    @property
+    def fingerprint(self) -> bytes:
+        """The encoded fingerprint of the step after this snapshot. It is empty until that step begins."""
+        stored = os.pread(self.descriptor, _LENGTH_BYTES + FINGERPRINT_BYTES_MAX, _FINGERPRINT_START)
+        return stored[_LENGTH_BYTES:][: int.from_bytes(stored[:_LENGTH_BYTES], "little")]
+
+    @fingerprint.setter
+    def fingerprint(self, content: bytes) -> None:
+        assert len(content) <= FINGERPRINT_BYTES_MAX
+        os.pwrite(
+            self.descriptor, len(content).to_bytes(_LENGTH_BYTES, "little") + content, _FINGERPRINT_START
+        )
 
     def release(self) -> None:
         """Free the slot's memory. Mappings of the slot must not be used afterward."""
@@ -180,6 +197,10 @@ class Snapshot(NamedTuple):
             )
             for each in self.by_rank.values()
         ]
+        for rank, each in self.by_rank.items():
+            with suppress(OSError):  # a resume works without it
+                if fingerprint := each.slot.fingerprint:
+                    directory.storage.put(fingerprint_file(rank), fingerprint)
         return any(done)
 
     def write_mirror(

@@ -14,6 +14,7 @@ import torch
 from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.client.healing.stream import DEPTH_MAX
@@ -148,6 +149,8 @@ class Capturer:
     def _node(self, value: Any, path: KeyPath) -> Any:
         kind = type(value)
         if isinstance(value, torch.Tensor):
+            if subclasses.is_wrapper(value):
+                return self._node(subclasses.flatten(value), path)
             return self._tensor(value, path)
         if len(path) > DEPTH_MAX:
             raise _unsupported(path[:4], f"it is nested deeper than {DEPTH_MAX} levels, or contains itself")
@@ -364,6 +367,6 @@ def _scalar(value: Any, path: KeyPath) -> Any:
 def _unsupported(path: KeyPath, problem: str) -> UnsupportedState:
     return UnsupportedState(
         f"cannot checkpoint {'.'.join(map(str, path))!r}: {problem}. Use None, bool, int, float, str, bytes, "
-        "lists, tuples, dicts, NumPy arrays, dense tensors and DTensors. A script's own state may also hold "
-        "sets, deques, dataclasses, named tuples, paths and dtypes"
+        "lists, tuples, dicts, NumPy arrays, dense tensors, DTensors and subclasses with __tensor_flatten__. "
+        "A script's own state may also hold sets, deques, dataclasses, named tuples, paths and dtypes"
     )

@@ -17,7 +17,9 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
+from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.values import TYPE_KEY
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.errors import UsageError
 from procguard.snapshots.dcp_files import data_file
@@ -153,6 +155,8 @@ class Reader:
         if not isinstance(node, list):
             return node
         tag = node[0]
+        if node[:3] == ["dict", TYPE_KEY, subclasses.TAG]:
+            return self._wrapper(self._wrapper_record(node, path, template, model), path, template, model)
         if tag in MAPPINGS or tag in SEQUENCES:
             examples = dict(enumerate(template)) if isinstance(template, (list, tuple)) else template
             examples = examples if isinstance(examples, dict) else {}
@@ -161,15 +165,37 @@ class Reader:
             }
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
-            saved = TensorNode(*node[1:])
-            return self._fill(saved, _destination_tensor(saved, template, model.parameter_at(path)))
+            return self._tensor(TensorNode(*node[1:]), template, model.parameter_at(path))
         if tag == "ndarray":
-            raw = bytes_of(self._value(node[1], path, None, model))
-            return np.frombuffer(raw, node[2]).reshape(node[3])
+            return self._array(self._value(node[1], path, None, model), node[2], node[3])
         if tag == "numpy_scalar":
             dtype = np.dtype(node[2])
             return np.frombuffer(bytes.fromhex(node[3]), dtype)[0] if dtype.itemsize else dtype.type()
         return decode(node, None)
+
+    def _tensor(self, node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
+        return self._fill(node, _destination_tensor(node, template, parameter))
+
+    def _array(self, tensor: torch.Tensor, dtype: str, shape: list[int]) -> Any:
+        return np.frombuffer(bytes_of(tensor), dtype).reshape(shape)
+
+    def _wrapper_record(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> dict[str, Any]:
+        """Read the inner tensors of a subclass. Their layout has nothing to do with that of the parameter."""
+        fields, parameter = dict(_items(node)), model.parameter_at(path)
+        live = subclasses.inner_tensors(template) if subclasses.is_wrapper(template) else {}
+        inner = {}
+        for name, each in _items(fields.pop(subclasses.INNER_KEY)):
+            if each[0] != "tensor":
+                inner[name] = self._value(each, path, live.get(name), model)
+            elif parameter is not None and name in live:
+                inner[name] = self._tensor(TensorNode(*each[1:]), live[name], live[name])
+            else:
+                inner[name] = self._tensor(TensorNode(*each[1:]), None, None)
+        record = {key: self._value(each, (key,), None, model) for key, each in fields.items()}
+        return record | {subclasses.INNER_KEY: inner}
+
+    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, model: ModelState) -> Any:
+        return subclasses.unflatten(record, template, model.parameter_at(path))
 
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
         data, offsets = local(target).detach(), offsets_of(target)
@@ -201,6 +227,24 @@ class Reader:
             raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
 
 
+class DryReader(Reader):
+    """Decodes one rank's state without its data, so it neither allocates tensors nor changes live ones."""
+
+    def __init__(self, part: Part) -> None:
+        self.part, self.skeleton = part, skeleton(part)
+
+    def _tensor(self, node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
+        return torch.empty(node.shape, dtype=_dtype(node.dtype), device="meta")
+
+    def _array(self, tensor: torch.Tensor, dtype: str, shape: list[int]) -> Any:
+        return np.broadcast_to(np.zeros((), dtype), shape)
+
+    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, model: ModelState) -> Any:
+        """A subclass's constructor may need real data, so it is not called."""
+        subclasses.class_and_context(record, template)
+        return torch.empty(record["shape"], device="meta")
+
+
 def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
     if node[0] in SEQUENCES:
         return enumerate(node[1:])
@@ -210,11 +254,12 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
 def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
     """Optimizer state that does not exist yet is allocated with its parameter's layout."""
     dtype = _dtype(node.dtype)
+    template = None if subclasses.is_wrapper(template) else template
     fits = isinstance(template, torch.Tensor) and list(template.shape) == node.shape
     if fits and parameter is not None and template.dtype == dtype:
         return template.detach()
     like = template if fits else parameter
-    if like is not None and node.shape and list(like.shape) == node.shape:
+    if like is not None and node.shape and list(like.shape) == node.shape and not subclasses.is_wrapper(like):
         if is_dtensor(like) or parameter is not None:  # fused optimizers need matching strides
             return torch.empty_like(like, dtype=dtype, requires_grad=False)
     elif is_dtensor(like) and node.sharding is not None:

@@ -21,18 +21,22 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from procguard.adapters.torch.checkpointing.buffers import Buffer
+from procguard.adapters.torch.checkpointing.console import JobConsole
 from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
+from procguard.adapters.torch.checkpointing.protection import Protection, RestoreCheck
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.resuming.claim import DirectoryClaim
 from procguard.adapters.torch.checkpointing.resuming.loading import StateLoader, report_diverged_ranks
 from procguard.adapters.torch.checkpointing.saving import copying, voting
 from procguard.adapters.torch.checkpointing.saving.live_state import (
+    CaptureFailed,
     LiveState,
     SnapshotLabels,
     read_without_snapshot,
@@ -48,11 +52,20 @@ from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
-from procguard.snapshots.schedule import OVERHEAD
+from procguard.snapshots.schedule import OVERHEAD, Plan
+from procguard.snapshots.slots import Slot
 
 # Release 13b36b59 defined these constants here.
 COMPARE_FIRST, COMPARE_EVERY = voting.COMPARE_FIRST, voting.COMPARE_EVERY
 SLOW_BUFFER_BYTES = copying.SLOW_BUFFER_BYTES
+
+
+class Saved(NamedTuple):
+    """A snapshot or checkpoint that has been begun."""
+
+    name: str
+    slot: Slot | None
+    is_checkpoint: bool
 
 
 class Snapshotter:
@@ -68,10 +81,12 @@ class Snapshotter:
         may_diverge: whether the script averages its own gradients, so that replicated tensors can differ.
         needs_every_rank: whether each rank must resume with its own RNG state, buffers and data position.
         overhead: the fraction of training time that snapshots may take.
+        check: if given, the first snapshot is checked, and training continues after a failed one.
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
         reached_step: see ``Resumption``.
+        just_saved: what the last ``step_ended`` has saved, if anything.
     """
 
     def __init__(
@@ -89,6 +104,7 @@ class Snapshotter:
         may_diverge: bool = False,
         needs_every_rank: bool = False,
         overhead: float = OVERHEAD,
+        check: RestoreCheck | None = None,
     ) -> None:
         self.directory = directory = CheckpointDirectory(options.checkpoint_dir)
         self.files, self.reached_step = ExitStack(), 0
@@ -105,11 +121,28 @@ class Snapshotter:
         labels = SnapshotLabels(
             job, replica, options.keep_checkpoints, options.keep_every or 0, needs_every_rank
         )
-        self._state = LiveState(model, read, settings, ranks, memory, labels, may_diverge=may_diverge)
+        self._state = LiveState(
+            model,
+            read,
+            settings,
+            ranks,
+            memory,
+            labels,
+            may_diverge=may_diverge,
+            shares_errors=check is not None,
+        )
         self._pool = BufferPool(memory, ranks, options, overhead)
         self._voter = voting.Voter(ranks, self._pool, writes, options.keep_every)
         self._copier = copying.Copier(self._pool, self._voter.record_failed_copy)
         self._resources.callback(self._copier.close)
+
+        self.console = JobConsole(memory, ranks.rank)
+        self.just_saved: Saved | None = None
+        self._protection: Protection | None = None
+        if check is not None:
+            self._protection = Protection(
+                check, ranks, self.console, directory.path.name, outlives_process=memory.link is not None
+            )
 
     def _on_restart(self) -> None:
         if self._exits_on_restart:
@@ -148,6 +181,8 @@ class Snapshotter:
         if resumed is not None:
             if resumed.slot is not None:
                 pool.record_resume(resumed.slot)
+            if self._protection is not None:
+                self._protection.step = resumed.reader.part.step
             report_diverged_ranks(resumed.reader, ranks)
             ranks.run_on_all_ranks(partial(loader.load, load, resumed))
         self._claim.acquire(memory.session, resumed.damaged if resumed else (), self._resources)
@@ -203,27 +238,42 @@ class Snapshotter:
 
     def step_ended(self, step: int) -> bool:
         """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
-        agreed = self._voter.result()
+        agreed, protection, self.just_saved = self._voter.result(), self._protection, None
         if agreed is None or agreed.is_discarded:
             return False
-        if agreed.is_withheld:
+        if agreed.is_withheld or (protection is not None and protection.skips_step()):
             return agreed.wants_stop
         decision, serial = self._voter.decide(agreed), self._voter.serial
         buffer = self._pool.apply(agreed, decision)
         if self._state.is_on_every_node and not agreed.is_writing:
             self._pool.abandon_stale_mirror()
-        if buffer is not None:
-            snapshot = self._copier.begin(self._state.capture(step, serial), buffer, mirror=decision.mirror)
-            if snapshot is None:
-                self._voter.record_lack_of_memory()
-            elif decision.write_checkpoint:
-                self._writes.begin(step, snapshot.read, is_live=False)
-        elif decision.write_checkpoint:
-            live = read_without_snapshot(self._state.capture(step, serial))
-            self._writes.begin(step, lambda: live, is_live=True)
+        if protection is not None and agreed.lacks_memory and not self._pool.schedule.buffers:
+            protection.lacks_memory()
+        if buffer is not None or decision.write_checkpoint:
+            self._save(step, buffer, decision)
         elif self._voter.is_comparison_due:
             self._state.compare_replicated_tensors(step, serial)
         return agreed.wants_stop
+
+    def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
+        try:
+            state, snapshot = self._state.capture(step, self._voter.serial), None
+        except CaptureFailed as failure:
+            assert self._protection is not None
+            self._voter.record_failed_copy()
+            self._protection.failed(failure)
+            return
+        if buffer is None:
+            live = read_without_snapshot(state)
+            self._writes.begin(step, lambda: live, is_live=True)
+        elif (snapshot := self._copier.begin(state, buffer, mirror=decision.mirror)) is None:
+            self._voter.record_lack_of_memory()
+        elif decision.write_checkpoint:
+            self._writes.begin(step, snapshot.read, is_live=False)
+        slot = None if snapshot is None else snapshot.buffer.slot
+        self.just_saved = Saved(state.metadata.part.snapshot, slot, decision.write_checkpoint)
+        if self._protection is not None:
+            self._protection.saved(state, is_copied=buffer is None or snapshot is not None)
 
     # --- on request ---------------------------------------------------------------------------------
 
@@ -316,13 +366,15 @@ class Snapshotter:
         final = FinalCheckpoint(
             self._ranks, self._memory, self._pool, self._voter, self._state, self._copier, self._writes
         )
-        final.write(
-            step,
-            has_failed=has_failed,
-            wait_for_ranks=wait_for_ranks,
-            is_writer=is_writer,
-            is_complete=is_complete,
+        write = partial(
+            final.write, has_failed=has_failed, wait_for_ranks=wait_for_ranks, is_writer=is_writer
         )
+        try:
+            write(step, is_complete=is_complete)
+        except CaptureFailed as failure:
+            assert self._protection is not None
+            self._protection.failed(failure)
+            write(None, is_complete=False)
 
     def announce_stop(self) -> None:
         """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""

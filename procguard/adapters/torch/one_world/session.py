@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
+from procguard.adapters.torch.checkpointing.protection import RestoreCheck
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
@@ -26,6 +27,7 @@ from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.adapters.torch.state.job import JobState
 from procguard.client.progress import pause_progress, report_progress, set_hang_timeout
 from procguard.client.step.work import require_positive_timedelta
@@ -98,10 +100,12 @@ class Session:
             may_diverge=True,
             needs_every_rank=needs_every_rank,
             overhead=overhead,
+            check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects)),
         )
         with pause_progress("resume"):
             self._snapshots.resume(self._read, self._load)
         self._updates = _Updates(state, self._snapshots, settings)
+        self._check = ResumeCheck(self._snapshots, self._ranks, state.optimizers)
         self._signals.install(lambda name: self.request_stop())
         if not self._snapshots.outlives_process:
             self._ctrl_c.install()
@@ -127,6 +131,8 @@ class Session:
             )
 
     def finish_resume(self, *, has_replayed: bool = False) -> None:
+        if self._resumed is not None:
+            self._check.resumed(self._resumed)
         self._resumed = None
         self._snapshots.files.close()
         self._state.finish_loading(has_replayed=has_replayed)
@@ -137,12 +143,19 @@ class Session:
         except UsageError as error:
             raise self._snapshots.mismatch_error(str(error)) from None
 
+    def _rehearse(self, reader: Reader) -> list[str]:
+        return self._state.rehearse(reader.skeleton, partial(reader.read, model=self._state.model))
+
     def _load(self, resumed: Resumed) -> None:
         self.step = resumed.reader.part.step
         self._state.load(resumed.state, resumed.reader.skeleton, self.step)
         self._resumed = resumed._replace(state={})
 
     # --- each step ----------------------------------------------------------------------------------
+
+    def batch_fetched(self, batch: Any) -> None:
+        """Call with each batch that the training loop receives, after the ``end_step`` that precedes it."""
+        self._check.batch_fetched(batch)
 
     def vote(self, step: int) -> None:
         """Call on all ranks before the optimizer step that completes ``step``, if that is known.
@@ -165,6 +178,7 @@ class Session:
         self.vote(step)
         self.step = step
         is_stopping = self._snapshots.step_ended(step)
+        self._check.step_ended()
         if not (copies_in_background and self._updates.are_visible):
             self._snapshots.wait()
         if not is_stopping:
@@ -211,6 +225,7 @@ class Session:
             return
         self._is_closed, is_updating = True, self._updates.is_unsaved
         set_hang_timeout(self, 0.0)
+        self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
         if not has_failed:
             self._settings.report()
         elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers

@@ -18,10 +18,12 @@ from procguard.adapters.torch.state.attributes import Attributes, AttributesReco
 from procguard.adapters.torch.state.ddp import DdpState
 from procguard.adapters.torch.state.declared import declared_by
 from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
+from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.objects import library_of
 from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
 from procguard.adapters.torch.state.trainable import Trainable
+from procguard.adapters.torch.state.values import tag_of
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath
 from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop
@@ -173,6 +175,18 @@ class JobState:
             if name in parts
         }
         return {"state": declared, "parts": checked}
+
+    def rehearse(self, saved: dict[str, Any], read: Read) -> list[str]:
+        """Decode and validate a snapshot as a resume would, without loading it. Returns what it lacks."""
+        read(("model",), self.model.parameters | self.model.buffers())
+        read(("optimizer",), None)  # a restarted optimizer has no state yet
+        for name, part in self._parts.items():
+            _checked(name, read(("parts", name), None), part.record_type)
+        members, declared = (saved["parts"]["attributes"][key] for key in ("members", "declared"))
+        lacking = [f"{path}.state_dict()" for path, each in declared.items() if tag_of(each) == "omitted"]
+        for path in members.keys() - declared.keys():
+            lacking += [join(path, key) for key, each in members[path].items() if tag_of(each) == "omitted"]
+        return lacking
 
     def _check_declared(self, saved: set[str]) -> None:
         for name in sorted(saved ^ self._declared.keys()):

@@ -6,6 +6,7 @@ activation checkpointing.
 
 from __future__ import annotations
 
+import copy
 import zlib
 from collections.abc import Callable, Iterable
 from itertools import islice
@@ -19,8 +20,10 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
+from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY, BufferShapes
 from procguard.adapters.torch.state.pruning import prune_like
+from procguard.adapters.torch.state.weight_loading import load_weights
 from procguard.arrays.dtensors import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
@@ -80,6 +83,8 @@ class ModelState:
         self._buffers = BufferShapes(model, self._canonical_fqn)
         self.parameters: dict[str, torch.Tensor] = {}
         """The model's parameters by FQN, as of the last ``read``."""
+        named = model.named_parameters(remove_duplicate=False)
+        self._initial_shapes = _shapes({self._canonical_fqn(key): each for key, each in named})
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
@@ -115,6 +120,10 @@ class ModelState:
             ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
             GROUP_COUNTS_KEY: counts,
         }
+
+    def buffers(self) -> dict[str, torch.Tensor]:
+        named = self.model.named_buffers(remove_duplicate=False)
+        return {self._canonical_fqn(key): each for key, each in named}
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
         """Return the parameter for a key path such as ``("optimizer", "state", fqn, "exp_avg")``."""
@@ -163,22 +172,33 @@ class ModelState:
         if current["optimizer_class"] != saved["optimizer_class"]:
             return f"its optimizer is {saved['optimizer_class']}, not {current['optimizer_class']}"
         for name, node in theirs.items():
+            if (saved_form := subclasses.describe(node)) != (form := subclasses.describe(ours[name])):
+                return f"{name!r} is {saved_form} in the checkpoint and {form} in this model"
             shape = list(self.parameters[name].shape) if name in self.parameters else None
             if isinstance(node, TensorNode) and shape not in (None, node.shape):
                 return f"{name!r} has shape {node.shape} in the checkpoint and {shape} in this model"
         return None
 
+    def describe_restructuring(self) -> str:
+        """Return why the model with which training began could not load the last ``read``, or nothing."""
+        before, now = self._initial_shapes, _shapes(self.parameters)
+        changed = before.keys() ^ now.keys() or [key for key in now if before[key] not in (None, now[key])]
+        if not changed:
+            return ""
+        name = min(changed)
+        verb = "added" if name not in before else "removed" if name not in now else "resized"
+        return f"training has {verb} the parameter {name!r}. Make that change before training starts"
+
     def load_model(self, state: dict[str, Any]) -> None:
-        values = self._model_state_dict()  # reuse this dict: load_state_dict needs its _metadata
+        live = self._model_state_dict()
+        values = copy.copy(live)  # load_state_dict needs its _metadata
         for key, value in values.items():
             if not is_lazy(value):
                 values[key] = state["model"][self._canonical_fqn(key)]
         if self._weights is not None:
             self._weights.load_state_dict(values)
-        else:  # a module may leave a buffer out of its state dict, and then miss it in a strict load
-            self.model.load_state_dict(
-                values, **({"strict": False} if self.modules_with_unsaved_buffers() else {})
-            )
+        else:
+            load_weights(self.model, live, values)
 
     def modules_with_unsaved_buffers(self) -> list[nn.Module]:
         """Return the modules that leave persistent buffers out of the model's state dict."""
@@ -217,7 +237,8 @@ class ModelState:
         converted = {
             index
             for name, index in indices.items()
-            if name in weights and f"torch.{weights[name].dtype}" != str(self.parameters[name].dtype)
+            if isinstance(weights.get(name), TensorNode)
+            and f"torch.{weights[name].dtype}" != str(self.parameters[name].dtype)
         }
         load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
 
@@ -244,6 +265,14 @@ class ModelState:
                 "the optimizer has a parameter that is not in the model; put all trained parameters in one "
                 "module, and create the optimizer after fully_shard"
             ) from None
+
+
+def _shapes(parameters: dict[str, torch.Tensor]) -> dict[str, torch.Size | None]:
+    """Ignores what ``materialize`` repeats: pruning, and the initialization of lazy modules."""
+    return {
+        name.removesuffix(internals.PRUNED_SUFFIXES[0]): None if is_lazy(each) else each.shape
+        for name, each in parameters.items()
+    }
 
 
 def _later_groups(groups: list[list[str]], counts: list[int], skipped: list[int]) -> list[list[list[str]]]:

@@ -50,6 +50,14 @@ def _state_with(numpy: Any) -> dict[str, Any]:
     return state
 
 
+def numpy_memory() -> bytes:
+    """Return the memory of NumPy's global generator, or nothing if the script has chosen another kind."""
+    bits = np.random.get_bit_generator() if hasattr(np.random, "get_bit_generator") else None
+    if type(bits) is not np.random.MT19937:
+        return b""
+    return ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES)
+
+
 class FrequentReader:
     """Reads the RNG states in every step. NumPy's is slow to copy, so it is reused until it changes."""
 
@@ -58,10 +66,7 @@ class FrequentReader:
         self._numpy: Any = None
 
     def read(self) -> dict[str, Any]:
-        bits = np.random.get_bit_generator() if hasattr(np.random, "get_bit_generator") else None
-        memory = b""
-        if type(bits) is np.random.MT19937:
-            memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES)
+        memory = numpy_memory()
         # Drawing a cached normal value does not advance the bit generator.
         if not memory or memory != self._memory or self._numpy["has_gauss"]:
             self._memory, self._numpy = memory, np.random.get_state(legacy=False)

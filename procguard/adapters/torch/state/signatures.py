@@ -14,7 +14,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state import objects, rng, subclasses
 from procguard.adapters.torch.state.digests import digests
 from procguard.adapters.torch.state.graph import (
     DATA_ITEMS_MAX,
@@ -70,6 +70,8 @@ def partial_signature(value: Any, graph: ObjectGraph) -> Any:
 
 
 def tensor_signature(tensor: torch.Tensor) -> Any:
+    if subclasses.is_wrapper(tensor):
+        return [tensor_signature(each) for each in subclasses.plain_tensors(tensor)]
     return digests([tensor])[0] if is_dense(tensor) else Identity(tensor)
 
 

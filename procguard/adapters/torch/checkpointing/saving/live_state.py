@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,9 +20,13 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.rng import generator_state
 from procguard.client.healing.device import QueuedWork, finish_writes
+from procguard.errors import ProcGuardError
 from procguard.snapshots.directory import ReadChunk
 from procguard.snapshots.format import Chunk, Job, Part
 from procguard.snapshots.slots import PIECE_BYTES, Index
+from procguard.system.text import abridge
+
+ERROR_CHARS_MAX = 500
 
 
 class SnapshotLabels(NamedTuple):
@@ -44,6 +49,24 @@ class CapturedState(NamedTuple):
     digests: Digests
     cost_s: float
     """How long it took to find and compare the tensors."""
+    obstacle: str
+    """Why a restarted script could not load some rank's state, or empty."""
+
+
+class CaptureFailed(Exception):
+    """Some rank could not read its state. The text begins with that rank. ``error`` is this rank's own."""
+
+    def __init__(self, text: str, error: Exception | None) -> None:
+        super().__init__(text)
+        self.error = error
+
+
+class _Outcome(NamedTuple):
+    """What a rank tells the others about its capture."""
+
+    digests: dict[str, str]
+    obstacle: str = ""
+    error: str = ""
 
 
 class LiveState:
@@ -52,6 +75,7 @@ class LiveState:
     Args:
         read_extra: returns the state other than the model, optimizer and RNG state.
         may_diverge: whether the script averages its own gradients, so that replicated tensors can differ.
+        shares_errors: whether any rank's error makes a capture raise ``CaptureFailed`` on all ranks.
 
     Attributes:
         is_on_every_node: whether the job can resume from any one node, if it reseeds the other ranks.
@@ -67,6 +91,7 @@ class LiveState:
         labels: SnapshotLabels,
         *,
         may_diverge: bool,
+        shares_errors: bool,
     ) -> None:
         self._model, self._read_extra, self._settings = model, read_extra, settings
         self._ranks, self._memory, self._labels = ranks, memory, labels
@@ -75,7 +100,8 @@ class LiveState:
         """False for pipeline stages and engines' own shards. Resuming then needs the same world size."""
         is_compared = may_diverge and any(ranks.gather(len(model.replicated_ranks) > 1))
         self._replication = Replication(model) if is_compared else None
-        self._store = internals.default_store() if is_compared else None
+        self._shares_errors = shares_errors
+        self._store = internals.default_store() if is_compared or (shares_errors and ranks.size > 1) else None
         self._capturer = self._new_capturer()
         self._layout: tuple[list[ShardSpec], Layout] | None = None
 
@@ -95,26 +121,58 @@ class LiveState:
     def compare_replicated_tensors(self, step: int, serial: int) -> None:
         """Renew the comparison that ``capture_final`` may have to rely on. Collective."""
         if self._replication is not None:
-            self.capture(step, serial)
+            with suppress(CaptureFailed):  # the next snapshot reports it
+                self.capture(step, serial)
 
     def _new_capturer(self) -> Capturer:
         return Capturer(self._model, self._ranks.rank, (self._replication or self._model).holders_of)
 
+    def _exchange(
+        self, own: _Outcome, gather: Gather, error: Exception | None = None
+    ) -> list[_Outcome] | None:
+        """Return every rank's outcome if the ranks can and must communicate. Raises if one has failed."""
+        found = gather(own) if self._shares_errors or self._replication is not None else None
+        outcomes = None if found is None else [_Outcome(*each) for each in found]
+        for rank, each in enumerate(outcomes) if outcomes else [(self._ranks.rank, own)]:
+            if each.error:
+                raise CaptureFailed(f"rank {rank}: {each.error}", error)
+        return outcomes
+
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
-        ranks, memory, labels, began = self._ranks, self._memory, self._labels, time.perf_counter()
-        state = self._model.read() | self._read_extra() | {"rng": generator_state()}
-        state[SETTINGS_KEY] = self._settings.encode()
-        capture = self._capturer.capture(state)
-        cost_s = time.perf_counter() - began
-        # Digests have to wait for the kernels that the step has queued. That time is spent on training.
-        finish_writes(list(capture.data.values()))
-        began, digests, unverified = time.perf_counter(), Digests(capture), None
-        if self._replication is not None:
-            has_changed, unverified = self._replication.compare(capture, digests, gather)
+        replication, began = self._replication, time.perf_counter()
+        try:
+            state = self._model.read() | self._read_extra() | {"rng": generator_state()}
+            state[SETTINGS_KEY] = self._settings.encode()
+            capture = self._capturer.capture(state)
+            cost_s = time.perf_counter() - began
+            # Digests have to wait for the kernels that the step has queued. That time is spent on training.
+            finish_writes(list(capture.data.values()))
+            began, digests, unverified = time.perf_counter(), Digests(capture), None
+            own = _Outcome(
+                replication.digests_by_group(capture, digests) if replication else {},
+                self._model.describe_restructuring() if self._shares_errors else "",
+            )
+        except Exception as error:  # the script's ``state_dict`` methods can raise anything
+            if self._shares_errors:
+                self._exchange(_Outcome({}, error=error_text(error)), gather, error)
+            raise
+        outcomes = self._exchange(own, gather)
+        if replication is not None:
+            found = None if outcomes is None else [each.digests for each in outcomes]
+            has_changed, unverified = replication.compare(capture, digests, found)
             if has_changed:
                 self._capturer = self._new_capturer()
                 capture = self._capturer.capture(state)
+        index, end = self._index_of(capture, step, serial, unverified)
+        obstacle = next((each.obstacle for each in outcomes or [own] if each.obstacle), "")
+        return CapturedState(index, capture, end, digests, cost_s + time.perf_counter() - began, obstacle)
+
+    def _index_of(
+        self, capture: Capture, step: int, serial: int, unverified: tuple[int, str] | None
+    ) -> tuple[Index, int]:
+        """Return the snapshot's metadata, and the offset at which its tensors end."""
+        ranks, memory, labels = self._ranks, self._memory, self._labels
         if self._layout is None or self._layout[0] != capture.shards:
             self._layout = capture.shards, lay_out(capture.shards, ranks.rank, memory.nodes)
             is_unique = labels.needs_every_rank or not self._is_symmetric
@@ -141,7 +199,12 @@ class LiveState:
             labels.keep_checkpoints,
             needs_every_rank=labels.needs_every_rank,
         )
-        return CapturedState(index, capture, end, digests, cost_s + time.perf_counter() - began)
+        return index, end
+
+
+def error_text(error: Exception) -> str:
+    text = str(error) if isinstance(error, ProcGuardError) else f"{type(error).__name__}: {error}"
+    return abridge(text, ERROR_CHARS_MAX)
 
 
 def read_without_snapshot(state: CapturedState) -> tuple[Part, ReadChunk]:

@@ -54,20 +54,22 @@ class Replication:
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
         return self._model.replicated_ranks if path in self._shared else None
 
+    def digests_by_group(self, capture: Capture, known: Digests) -> dict[str, str]:
+        return {name: _digest_of(keys, capture, known) for name, keys in self._groups_of(capture).items()}
+
     def compare(
-        self, capture: Capture, known: Digests, gather: Gather
+        self, capture: Capture, known: Digests, found: list[dict[str, str]] | None
     ) -> tuple[bool, tuple[int, str] | None]:
-        """Compare the ranks' tensors. All ranks of the job must call this.
+        """Compare every rank's ``digests_by_group``. ``found`` is None if the ranks cannot communicate.
 
         Returns whether ``holders_of`` has changed, and the value for ``Part.unverified``.
         """
         ranks, groups = self._model.replicated_ranks, self._groups_of(capture)
-        own = {name: _digest_of(keys, capture, known) for name, keys in groups.items()}
-        if (found := gather(own)) is None:
+        if found is None:
             shared = [key for key, path in capture.paths.items() if path in self._shared]
             return False, (ranks[0], _digest_of(shared, capture, known)) if shared else None
         for theirs in (found[rank] for rank in ranks):
-            self._different.update(name for name, _ in own.items() ^ theirs.items())
+            self._different.update(name for name, _ in found[ranks[0]].items() ^ theirs.items())
         equal = (groups[name] for name in groups.keys() - self._different)
         before, self._shared = self._shared, frozenset(capture.paths[key] for keys in equal for key in keys)
         return before != self._shared, None

@@ -1,0 +1,33 @@
+"""Prints what all ranks have found out together, and passes lasting problems on to the launcher."""
+
+from __future__ import annotations
+
+import logging
+
+from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
+from procguard.system.text import printable
+
+_log = logging.getLogger(__name__)
+
+
+class JobConsole:
+    """All ranks make the same calls. The first rank of each node carries them out."""
+
+    def __init__(self, memory: SnapshotMemory, rank: int) -> None:
+        self._link, self._is_first = memory.link, rank == memory.neighbors[0]
+
+    def show(self, text: str) -> None:
+        if self._is_first:
+            _log.warning("%s", printable(text))
+
+    def warn(self, topic: str, text: str) -> None:
+        """Also put ``text`` in the launcher's last line and its report, in place of the last on ``topic``."""
+        self.show(text)
+        self._send(topic, text)
+
+    def withdraw(self, topic: str) -> None:
+        self._send(topic, "")
+
+    def _send(self, topic: str, text: str) -> None:
+        if self._is_first and self._link is not None:
+            self._link.announce_warning(topic, text)

@@ -1,0 +1,127 @@
+"""Tells the user whether a job without replicas could resume, and keeps it training if it could not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from procguard.adapters.torch.checkpointing.console import JobConsole
+from procguard.adapters.torch.checkpointing.reader import DryReader, Reader
+from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState, CaptureFailed, error_text
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.env import TrainerSettings
+from procguard.errors import UnsupportedState
+from procguard.snapshots.format import Part
+from procguard.system.decoding import resolved
+from procguard.system.text import format_bytes, join_names
+
+PAUSE_STEPS_MAX = 64
+NAMES_MAX = 5
+
+
+class RestoreCheck(NamedTuple):
+    """How a front end has its first snapshot checked."""
+
+    rehearse: Callable[[Reader], list[str]]
+    """Raises if a resume would reject the snapshot. Returns the names of the values that it lacks."""
+    raises_at_start: bool
+    """Whether the script chose its state, so that a failure of the job's first snapshot is its error."""
+
+
+class Protection:
+    """All ranks make the same calls, and so reach the same conclusions.
+
+    Args:
+        topic: identifies this training's warning in the launcher.
+        outlives_process: whether a launcher holds the snapshots.
+    """
+
+    def __init__(
+        self,
+        check: RestoreCheck,
+        ranks: RankGroup,
+        console: JobConsole,
+        topic: str,
+        *,
+        outlives_process: bool,
+    ) -> None:
+        self._check, self._ranks, self._console, self._topic = check, ranks, console, topic
+        self._outlives_process = outlives_process
+        self.step = 0
+        """The newest step that the job could resume from."""
+        self._is_checked = self._has_warned = self._is_unrestorable = False
+        self._pause_length = self._steps_to_skip = 0
+
+    def skips_step(self) -> bool:
+        """Return whether this step saves nothing. A failed snapshot takes time, and usually fails again."""
+        self._steps_to_skip = max(-1, self._steps_to_skip - 1)
+        return self._steps_to_skip >= 0
+
+    def failed(self, failure: CaptureFailed) -> None:
+        if self._check.raises_at_start and not self.step:
+            raise failure.error or UnsupportedState(str(failure)) from None
+        self._steps_to_skip = self._pause_length
+        self._pause_length = min(PAUSE_STEPS_MAX, 2 * self._pause_length or 1)
+        self._warn(f"a snapshot failed on {failure}")
+
+    def lacks_memory(self) -> None:
+        if not self._outlives_process:
+            return
+        self._outlives_process = False
+        self._console.warn(
+            f"memory {self._topic}",
+            f"The job is unprotected between its checkpoints since step {self.step}, because no snapshot "
+            "fits in memory. Free some host memory, or lower --checkpoint-every.",
+        )
+
+    def saved(self, state: CapturedState, *, is_copied: bool) -> None:
+        """Collective. ``is_copied`` is False if this rank lacked the memory."""
+        step, self._pause_length = state.metadata.part.step, 0
+        if state.obstacle:
+            self._warn(f"its snapshots cannot be restored: {state.obstacle}")
+            return
+        if not self._is_checked and not self._check_first(state.metadata.part, is_copied):
+            return
+        if not self._is_unrestorable:
+            self.step = step
+            if self._has_warned:
+                self._has_warned = False
+                self._console.withdraw(self._topic)
+                self._console.show(f"The job is protected again, since step {step}.")
+
+    def _check_first(self, part: Part, is_copied: bool) -> bool:
+        """Return False if some rank has no snapshot to check."""
+        found = self._ranks.gather(self._rehearse(part) if is_copied else None)
+        if None in found:
+            return False
+        self._is_checked = True
+        sizes, lacking, problems = zip(*found, strict=True)
+        if problem := next(filter(None, problems), ""):
+            self._is_unrestorable, self._has_warned = True, False
+            self._warn(f"its snapshots cannot be restored: {problem}")
+            return True
+        self._console.withdraw(self._topic)  # an earlier attempt may have warned
+        if self._outlives_process and not (self.step and TrainerSettings.read().restart_count):
+            text = f"The job is protected: its snapshot of step {part.step} has {format_bytes(sum(sizes))}."
+            if names := sorted({name for each in lacking for name in each}):
+                text += f" It lacks {join_names(names, NAMES_MAX)}, which cannot be saved."
+            self._console.show(text)
+            self._has_warned = False
+        return True
+
+    def _rehearse(self, part: Part) -> tuple[int, list[str], str]:
+        """Return the size of this rank's part, what it lacks, and why it could not be restored."""
+        try:
+            part = msgspec.json.decode(msgspec.json.encode(part), type=resolved(Part))
+            size = sum({each.start: each.length for each in part.chunks if not each.is_spare}.values())
+            return size, self._check.rehearse(DryReader(part)), ""
+        except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told
+            return 0, [], error_text(error)
+
+    def _warn(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            text = f"The job is unprotected since step {self.step}, because {reason.rstrip('.')}."
+            self._console.warn(self._topic, text)

@@ -1,0 +1,200 @@
+"""The fingerprint of the step after a snapshot, and its comparison with the repeat of that step. No I/O."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from operator import sub
+
+import msgspec
+
+from procguard.system.text import join_names
+
+TOLERANCE = 0.05
+"""The relative difference that nondeterministic kernels may cause in one step."""
+RANKS_LISTED = 8
+
+DATA, RNG, RATES = "data", "RNG state", "learning rates"
+WEIGHTS, GRADIENTS, UPDATE = "weights", "gradients", "update"
+_DIFFERENCES = {
+    DATA: (
+        "got other data",
+        "Seed whatever splits, shuffles or augments the data, and keep its files unchanged",
+    ),
+    WEIGHTS: (
+        "began with other weights",
+        "Initialize or load the weights before ProcGuard resumes, not afterward",
+    ),
+    RATES: (
+        "used another learning rate",
+        "Save the scheduler. If the script computes the rate, it must count from the resumed step or batch",
+    ),
+    RNG: (
+        "drew other random numbers",
+        "Seed the generators before ProcGuard resumes, and draw nothing between that and the first step",
+    ),
+    GRADIENTS: (
+        "computed other gradients",
+        "Save everything that the loss depends on, such as the data position, a counter, a generator, a "
+        "loss scaler or a second model",
+    ),
+    UPDATE: ("made another update", "Save every optimizer and loss scaler"),
+}
+"""What a rank did and the likely fix. An earlier difference can cause the later ones."""
+
+
+class Update(msgspec.Struct, frozen=True):
+    """One call of ``optimizer.step``. The bytes are float32 samples of the same elements."""
+
+    rng: int
+    rates: bytes
+    before: bytes
+    gradients: bytes
+    after: bytes
+
+
+class Fingerprint(msgspec.Struct):
+    """As much of one rank's step as has happened. New fields need defaults."""
+
+    snapshot: str
+    """The name of the snapshot that precedes the step."""
+    batches: list[int] = []
+    """Checksums of samples of the step's first batches."""
+    updates: list[Update] = []
+    next_rates: bytes | None = None
+    """None until the step has ended. A scheduler's state shows only in the rates that it sets afterward."""
+    has_raised: bool = False
+    """Whether an exception ended the step."""
+
+
+@dataclass
+class Comparison:
+    """One rank's result. The lists hold names such as ``DATA``."""
+
+    equal: list[str] = field(default_factory=list)
+    different: list[str] = field(default_factory=list)
+    uncertain: list[str] = field(default_factory=list)
+    """These differ, but the fault may have caused that, or it had no effect on the step."""
+    noise: float = 0.0
+    """The relative difference of the gradients or the update, if it is within the tolerance."""
+    is_whole_step: bool = False
+    """Whether the first attempt had completed the step."""
+    may_have_other_data: bool = False
+    """Whether the batch differs with which the first attempt raised an exception."""
+
+
+def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Comparison:
+    result = Comparison(is_whole_step=first.next_rates is not None)
+    for name, distance in _distances(first, repeat):
+        if not distance:
+            result.equal.append(name)
+        elif name in (GRADIENTS, UPDATE) and distance <= tolerance:
+            result.noise = distance
+        elif math.isnan(distance) or (name in (WEIGHTS, GRADIENTS, UPDATE) and not result.is_whole_step):
+            result.uncertain.append(name)
+        else:
+            result.different.append(name)
+    excused = set()
+    if GRADIENTS not in result.different and UPDATE not in result.different:
+        excused.add(RNG)  # a logger may draw random numbers
+    if GRADIENTS in result.uncertain:  # a corrupt batch may have spoiled them
+        excused.add(DATA)
+    if first.has_raised and not first.updates:
+        excused.add(DATA)
+    result.may_have_other_data = DATA in excused and DATA in result.different
+    result.uncertain += [each for each in result.different if each in excused]
+    result.different = [each for each in result.different if each not in excused]
+    return result
+
+
+def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, float]]:
+    """Yield the relative difference of each thing that both have recorded."""
+    for old_batch, new_batch in zip(first.batches, repeat.batches, strict=False):
+        yield DATA, old_batch != new_batch
+    is_exact = True
+    for old, new in zip(first.updates, repeat.updates, strict=False):
+        if old.rates:
+            yield RATES, old.rates != new.rates
+        # An optimizer such as Adam can turn the smallest difference of a gradient into a large one.
+        for name, distance in _distances_of_update(old, new) if is_exact else ():
+            yield name, distance
+            if distance and name != RNG:
+                is_exact = False
+                break
+    if len(repeat.updates) < len(first.updates):
+        yield UPDATE, math.inf
+    # If the fault made a loss scaler skip an update, the scheduler may have skipped its step too.
+    if first.next_rates and len(repeat.updates) == len(first.updates):
+        yield RATES, first.next_rates != repeat.next_rates
+
+
+def _distances_of_update(old: Update, new: Update) -> Iterator[tuple[str, float]]:
+    yield RNG, old.rng != new.rng
+    if old.before:
+        yield WEIGHTS, old.before != new.before and _distance(_floats(old.before), _floats(new.before))
+    if old.gradients:
+        yield GRADIENTS, old.gradients != new.gradients and _distance(*map(_gradients, (old, new)))
+        yield UPDATE, old.after != new.after and _distance(*map(_change, (old, new)))
+
+
+def _floats(content: bytes) -> Sequence[float]:
+    return array("f", content)
+
+
+def _gradients(update: Update) -> Sequence[float]:
+    return _floats(update.gradients)
+
+
+def _change(update: Update) -> Sequence[float]:
+    return list(map(sub, _floats(update.after), _floats(update.before)))
+
+
+def _distance(old: Sequence[float], new: Sequence[float]) -> float:
+    """Return NaN if the first attempt's values are not finite, which is a sign of the fault."""
+    if not all(map(math.isfinite, old)):
+        return math.nan
+    if len(old) != len(new) or not all(map(math.isfinite, new)):
+        return math.inf
+    return math.dist(old, new) / (max(math.hypot(*old), math.hypot(*new)) or 1.0)
+
+
+def describe(step: int, by_rank: Sequence[Comparison]) -> tuple[str, bool]:
+    """Return the line for a resume from ``step``, and whether it reports a difference."""
+    differing = {
+        name: [rank for rank, each in enumerate(by_rank) if name in each.different] for name in _DIFFERENCES
+    }
+    # A corrupt batch can explain the failure of one rank, but not other data on several.
+    if len(suspects := [rank for rank, each in enumerate(by_rank) if each.may_have_other_data]) > 1:
+        differing[DATA] = sorted({*differing[DATA], *suspects})
+    for name, (effect, fix) in _DIFFERENCES.items():
+        if ranks := differing[name]:
+            subject = f"rank{'s' * (len(ranks) > 1)} {join_names(list(map(str, ranks)), RANKS_LISTED)}"
+            head = f"Resumed from step {step}, but step {step + 1} differs from the first attempt"
+            return f"{head}: {subject} {effect}. {fix}.", True
+    return f"Resumed from step {step}. {_agreement(step + 1, by_rank)}", False
+
+
+def _agreement(step: int, by_rank: Sequence[Comparison]) -> str:
+    compared = [each for each in by_rank if each.is_whole_step] or [each for each in by_rank if each.equal]
+    noise = max(each.noise for each in by_rank)
+    unproven = {name for each in by_rank for name in each.uncertain}
+    unproven.update((GRADIENTS, UPDATE) if noise else ())
+    equal = [name for name in _DIFFERENCES if name not in unproven and all(name in c.equal for c in compared)]
+    if not (compared and equal):
+        return f"The first attempt left nothing that step {step} could be compared with."
+    scope = f" on the {len(compared)} of {len(by_rank)} ranks that have its record"
+    scope = "" if len(compared) == len(by_rank) else scope
+    listed = " and ".join(filter(None, [", ".join(equal[:-1]), equal[-1]]))
+    if not compared[0].is_whole_step:
+        return f"No complete step was repeated. The job matches the first attempt{scope} in its {listed}."
+    if UPDATE in equal and not unproven:
+        return f"The repeated step matches the first attempt{scope}."
+    text = f"The repeated step matches the first attempt{scope} in its {listed}."
+    if noise:
+        text += (
+            f" Its result differs by {100 * noise:.2g}%, which nondeterministic kernels or unsaved state can "
+            "cause."
+        )
+    return text
