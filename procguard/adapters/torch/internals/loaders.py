@@ -54,16 +54,12 @@ class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
         return batch
 
 
-class _WorkerIterator(dataloader._MultiProcessingDataLoaderIter):
-    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
-        self._tracker = tracker
-        worker = tracker.before_iterator(loader)
-        own = loader.worker_init_fn, loader.collate_fn
-        loader.worker_init_fn, loader.collate_fn = worker.initialize, worker.collate
-        try:
-            super().__init__(loader)
-        finally:
-            loader.worker_init_fn, loader.collate_fn = own
+class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
+    """``choose_seed`` gets the seed that was drawn for the workers, and returns the one to use."""
+
+    def __init__(self, loader: DataLoader[Any], choose_seed: Callable[[int], int]) -> None:
+        self._choose_seed = choose_seed
+        super().__init__(loader)
 
     @property
     def _base_seed(self) -> int:
@@ -71,7 +67,19 @@ class _WorkerIterator(dataloader._MultiProcessingDataLoaderIter):
 
     @_base_seed.setter
     def _base_seed(self, drawn: int) -> None:
-        self._chosen_seed: int = self._tracker.choose_base_seed(drawn)
+        self._chosen_seed: int = self._choose_seed(drawn)
+
+
+class _WorkerIterator(SeededIterator):
+    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+        self._tracker = tracker
+        worker = tracker.before_iterator(loader)
+        own = loader.worker_init_fn, loader.collate_fn
+        loader.worker_init_fn, loader.collate_fn = worker.initialize, worker.collate
+        try:
+            super().__init__(loader, tracker.choose_base_seed)
+        finally:
+            loader.worker_init_fn, loader.collate_fn = own
 
     def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
         if not first_iter:

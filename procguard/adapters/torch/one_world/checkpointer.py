@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import operator
 import os
-from collections.abc import Iterator, Mapping, Sequence, Sized
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -18,14 +20,20 @@ from torch.utils.data import DataLoader
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.one_world.epochs import EpochLoop
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
 from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
+from procguard.adapters.torch.state import wrappers
 from procguard.adapters.torch.state.engines import DeepSpeedState, engine_state, unwrapped
+from procguard.adapters.torch.state.forgotten import ForgottenState
 from procguard.adapters.torch.state.job import JobState, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.variables import has_state_dict, is_plain
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.options import STOP_SIGNALS
+
+Loader = TypeVar("Loader", bound=Iterable[Any])
 
 
 class Checkpointer:
@@ -33,6 +41,13 @@ class Checkpointer:
 
     Create it on every rank, from the main thread, after ``init_process_group``. The constructor resumes from
     the newest intact snapshot or checkpoint, if there is one::
+
+        checkpointer = Checkpointer("checkpoints", model, optimizer, {"scheduler": scheduler}, loader=loader)
+        for epoch in checkpointer.epochs(EPOCHS):
+            train_one_epoch(model, loader)
+            scheduler.step()
+
+    A loop without a loader counts steps instead::
 
         with Checkpointer("checkpoints", model, optimizer, {"scheduler": scheduler}) as checkpointer:
             for step in range(checkpointer.step, STEPS):
@@ -49,8 +64,11 @@ class Checkpointer:
             attributes of its modules are saved too, if training changes them.
         optimizer: an optimizer over parameters of ``model``, or a list of them with disjoint parameters. A
             DeepSpeed engine brings its own optimizer and scheduler.
-        state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
-            a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
+        state: whatever else training changes, keyed by name: objects with ``state_dict`` and
+            ``load_state_dict``, dictionaries, lists, namespaces and random number generators. They are
+            restored in place. Each rank's values are saved separately.
+        loader: the object that the training loop iterates over inside ``epochs``, or a list of them. Pass an
+            empty list if each epoch creates its loader, and see ``follow``.
         checkpoint_every, keep_checkpoints, keep_every, snapshot_every, snapshot_buffers: see ``prepare``.
         stop_signals: these signals make all ranks save a checkpoint at the same step and exit with code 143.
         timeout: ``procguard-run`` restarts the workers if they all hang for this long.
@@ -67,6 +85,7 @@ class Checkpointer:
         optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
         state: Mapping[str, Any] | None = None,
         *,
+        loader: Iterable[Any] | None = None,
         checkpoint_every: int | timedelta | None = None,
         keep_checkpoints: int | None = None,
         keep_every: int | None = None,
@@ -85,34 +104,92 @@ class Checkpointer:
                 "snapshot_buffers": snapshot_buffers,
             }
         )
-        objects = dict(state or {})
-        optimizers: list[Any] = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
-        optimizers = [] if optimizer is None else optimizers
+        loaders, model = _as_list(loader), wrappers.inner_model(model)
+        objects = {name: each for name, each in (state or {}).items() if id(each) not in map(id, loaders)}
+        optimizers = [wrappers.inner_optimizer(each) for each in _as_list(optimizer)]
         is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
         _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
         root = nn.Module() if model is None else unwrapped(model)
+        scaler = wrappers.loss_scaler_of(_as_list(optimizer))
+        roots = {"model": root} | ({} if scaler is None else {"loss scaler": scaler})
+        self._forgotten = ForgottenState(root, [model, scaler, *optimizers, *objects.values()])
+        self._loop = loop = (
+            None
+            if loader is None
+            else EpochLoop(root, optimizers, list(objects.values()), model if is_deepspeed else None)
+        )
         # These scripts choose what to save, and may count on a restart to rebuild the caches of their model.
-        discovered = ScriptObjects(lambda: {"model": root}, is_cautious=True)
-        job = JobState(model, optimizers, discovered, declared=objects)
-        settings = _settings_of(job.model, objects)
-        with _keeping_training_mode(root):
-            self._session = Session(options, job, settings, stop_signals=stop_signals, timeout=timeout)
-            self._session.finish_resume()
+        discovered = ScriptObjects(lambda: roots, is_cautious=True)
+        with _keeping_training_mode(root) if loop is None else loop.following(loaders):
+            job = JobState(model, optimizers, discovered, declared=objects, parts=loop.parts if loop else {})
+            self._session = Session(
+                options,
+                job,
+                _settings_of(job.model, objects, loaders),
+                needs_every_rank=loop is not None,
+                stop_signals=stop_signals,
+                timeout=timeout,
+            )
+            if loop is None:
+                self._session.finish_resume()
+            else:
+                loop.attach(self._session, self._forgotten)
 
     @property
     def step(self) -> int:
-        """The number of completed steps, including those before a resume."""
-        return self._session.step
+        """The number of completed steps, including those before a resume.
+
+        With ``loader``, this counts the batches that were followed by an update.
+        """
+        return self._session.step if self._loop is None else self._loop.step
+
+    def epochs(self, start: int, stop: int | None = None, /) -> Iterator[int]:
+        """Yield the epochs of ``range(start, stop)``, or of ``range(start)``, that are not yet complete.
+
+        In a resumed epoch, the loader continues at the saved batch. Snapshots are taken, and the exceptions
+        of ``end_step`` are raised, when the loop requests the first batch after an update. The end of the
+        loop writes the final checkpoint, also after ``break`` or ``return``.
+        """
+        loop = self._require_loop("epochs()")
+        start, stop = (0, start) if stop is None else (start, stop)
+        for each in (start, stop):
+            if not hasattr(each, "__index__"):
+                raise UsageError(f"epochs() got {each!r}; pass integers, as for range()")
+        return loop.epochs(operator.index(start), operator.index(stop))
+
+    @property
+    def first_batch(self) -> int:
+        """The index at which the loader continues, for ``enumerate``. It is 0 after the resumed pass."""
+        return self._require_loop("first_batch").loaders.first_batch
+
+    def follow(self, loader: Loader) -> Loader:
+        """Add a loader, and return it. One that is added during an epoch is followed for only that epoch."""
+        self._require_loop("follow()").follow(loader)
+        return loader
+
+    def _require_loop(self, name: str) -> EpochLoop:
+        if self._loop is None:
+            raise UsageError(
+                f"{name} needs a loader; call Checkpointer(..., loader=loader), or pass loader=[] if each "
+                "epoch creates its own"
+            )
+        return self._loop
 
     def end_step(self) -> None:
         """Advance ``step``, and take a snapshot if one is due. Call on all ranks at the end of each step.
+
+        With ``loader``, this does nothing, unless there is no optimizer whose updates would show the steps.
 
         Raises:
             SystemExit: with code 143, after a stop was requested and the checkpoint was written.
             KeyboardInterrupt: after Ctrl-C, once the checkpoint was written. Training may continue.
             ReplicaGroupLost: another rank has failed.
         """
-        self._session.end_step(self.step + 1, copies_in_background=True)
+        if self._loop is None:
+            self._forgotten.step_ended()
+            self._session.end_step(self.step + 1, copies_in_background=True)
+        else:
+            self._loop.report_update()
 
     def wait(self) -> None:
         """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
@@ -123,7 +200,7 @@ class Checkpointer:
         self._session.wait()
 
     def request_stop(self) -> None:
-        """Have all ranks save and exit in their next ``end_step``. Safe in any thread or signal handler."""
+        """Have all ranks save and exit when their step ends. Safe in any thread or signal handler."""
         self._session.request_stop()
 
     def status(self) -> CheckpointStatus:
@@ -136,7 +213,12 @@ class Checkpointer:
         Raises:
             CheckpointError: the checkpoint could not be written.
         """
-        self._session.close()
+        if self._loop is None:
+            self._session.close()
+        elif sys.exc_info()[1] is None:
+            self._loop.leave()
+        else:  # a ``finally`` or ``except`` block
+            self._loop.close_after_error()
 
     def __enter__(self) -> Checkpointer:
         return self
@@ -147,7 +229,13 @@ class Checkpointer:
         if kind is None:
             self.close()
         else:
-            self._session.close_after_error()
+            (self._loop or self._session).close_after_error()
+
+
+def _as_list(value: Any) -> list[Any]:
+    if isinstance(value, (list, tuple)):
+        return list(value)
+    return [] if value is None else [value]
 
 
 @contextmanager
@@ -160,16 +248,19 @@ def _keeping_training_mode(model: nn.Module) -> Iterator[None]:
             module.training = is_training
 
 
-def _settings_of(model: ModelState, objects: dict[str, Any]) -> ScriptSettings:
+def _settings_of(model: ModelState, objects: dict[str, Any], loaders: list[Any]) -> ScriptSettings:
     settings = ScriptSettings()
     settings.add_training(model.model, model.optimizer)
     for name, each in objects.items():
         if isinstance(each, torch.optim.Optimizer):
             settings.add_optimizer(repr(name), each)
-        elif hasattr(each, "optimizer"):
-            settings.add_scheduler(repr(name), each)
+        elif not is_plain(each) and hasattr(scheduler := wrappers.inner_scheduler(each), "optimizer"):
+            settings.add_scheduler(repr(name), scheduler)
         elif isinstance(each, DataLoader):
             settings.add(repr(name), partial(_loader_settings, repr(name), each))
+    for index, each in enumerate(loaders):
+        if isinstance(each, DataLoader):
+            settings.add(f"loader {index}", _loader_settings(f"loader {index}", each).copy)
     return settings
 
 
@@ -200,8 +291,9 @@ def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settin
             "init_process_group() before you create the Checkpointer"
         )
     for name, each in objects.items():
-        if not (isinstance(name, str) and hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+        if not (isinstance(name, str) and (has_state_dict(each) or is_plain(each))):
             raise UsageError(
                 f"state[{name!r}] is a {type(each).__name__}; use a string as the key, and an object with "
-                "state_dict() and load_state_dict()"
+                "state_dict() and load_state_dict() or a random number generator. Keep other values in a "
+                "dictionary or a namespace, and pass that"
             )

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import msgspec
 import torch.distributed as dist
 from torch import nn
+from torch.optim import Optimizer
 
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.model.parallelism import ddp_modules
@@ -20,10 +21,12 @@ from procguard.adapters.torch.state.declared import declared_by
 from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
 from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
-from procguard.adapters.torch.state.objects import library_of
+from procguard.adapters.torch.state.objects import Declaration, library_of
 from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
 from procguard.adapters.torch.state.trainable import Trainable
 from procguard.adapters.torch.state.values import tag_of
+from procguard.adapters.torch.state.variables import Variables, is_plain
+from procguard.adapters.torch.state.wrappers import inner_optimizer, rename_fabric_parameters
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath
 from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop
@@ -95,7 +98,7 @@ class JobState:
     ) -> None:
         self.optimizers, self.engine = optimizers, engine_state(model, optimizers)
         self.objects = dict(declared or {})
-        self._declared = {name: declared_by(each) for name, each in self.objects.items()}
+        self._declared = {name: self._declare(name, model) for name in self.objects}
         self._module = module = nn.Module() if model is None else model
         named, others = optimizers, OtherOptimizers(module, {})
         if self.engine is not None:
@@ -115,24 +118,39 @@ class JobState:
         self._lost: list[str] = []
         self._lost_attributes: list[str] = []
 
+    def _declare(self, name: str, model: nn.Module | None) -> Declaration:
+        if not is_plain(value := self.objects[name]):
+            return declared_by(value)
+        inner = None if model is None else unwrapped(model)
+        variables = Variables(name, value, [model, inner, *self.optimizers, *self.objects.values()])
+        return Declaration(variables.save, variables.load)
+
     def _discover(self, objects: ScriptObjects) -> Attributes:
         """Watch the script's objects, and whatever the saved modules and optimizers omit from their state."""
         modules = {name: each for name, each in self.objects.items() if isinstance(each, nn.Module)}
-        optimizers = (
-            [] if self.engine else [each for each in self.optimizers if library_of(type(each)) != "torch"]
-        )
+        optimizers = self._watched_optimizers()
         roots = {f"state[{name!r}]": unwrapped(each) for name, each in modules.items()}
-        roots |= {f"optimizer {index}": each for index, each in enumerate(optimizers)}
+        roots |= optimizers
         saved = {each for one in (self._module, *modules.values()) for each in one.modules()}
         saved.difference_update(self.model.modules_with_unsaved_buffers())
         return Attributes(
             lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
-            saved=[*saved, *optimizers],
+            saved=[*saved, *optimizers.values()],
             excluded=[*self.optimizers, *self.objects.values(), *objects.excluded],
             data=objects.data,
             always=objects.always,
             is_cautious=objects.is_cautious,
         )
+
+    def _watched_optimizers(self) -> dict[str, Any]:
+        """A script can set attributes on any optimizer. Only an engine's own ones are left to the engine."""
+        stock = [each for each in self.optimizers if library_of(type(each)) == "torch"]
+        custom = [] if self.engine else [each for each in self.optimizers if each not in stock]
+        watched = {f"optimizer {index}": each for index, each in enumerate([*custom, *stock])}
+        for name, each in self.objects.items():
+            if isinstance(each, Optimizer):
+                watched[f"state[{name!r}]"] = inner_optimizer(each)
+        return watched
 
     def step_ended(self) -> None:
         """Call on all ranks between two steps."""
@@ -203,6 +221,7 @@ class JobState:
         if "ddp" in records:
             self._ddp.load(records["ddp"])
         self.model.load_model(state)
+        rename_fabric_parameters(state, self.model)
         self.model.load_optimizer(state, saved["model"])
         for name, value in state["state"].items():
             self._declared[name].load(value)

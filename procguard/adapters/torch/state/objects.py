@@ -80,14 +80,19 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
         return _members_of_module(value, with_tensors)
     members = {key: each for key, each in getattr(value, "__dict__", {}).items() if is_saved(key)}
     if isinstance(value, torch.optim.Optimizer):
-        is_stock = library_of(type(value)) == "torch"
-        return {
-            key: each for key, each in members.items() if not (is_stock or internals.is_optimizer_key(key))
-        }
+        return {key: each for key, each in members.items() if _is_saved_in_optimizer(type(value), key, each)}
     for name, slot in _slots_of(value).items():
         with suppress(AttributeError):  # the slot is empty
             members[name] = slot.__get__(value)
     return members
+
+
+def _is_saved_in_optimizer(kind: type, key: str, value: Any) -> bool:
+    if internals.is_optimizer_key(key) or (callable(value) and hasattr(kind, key)):  # a wrapped method
+        return False
+    if kind.__module__.startswith("torch.distributed."):  # these have caches of their shards and groups
+        return is_value(value) and not key.startswith("_")
+    return True
 
 
 def _members_of_module(module: nn.Module, with_tensors: bool) -> dict[str, Any]:
@@ -163,7 +168,7 @@ def declaration_of(value: Any) -> Declaration | None:
     is_covered = "optimizer" in getattr(value, "__dict__", ()) or isinstance(
         value, (IterableDataset, Sampler)
     )
-    if is_covered and _library_of_module(getattr(kind.state_dict, "__module__", "")) is not None:
+    if is_covered and library_of_module(getattr(kind.state_dict, "__module__", "")) is not None:
         return None
     return Declaration(value.state_dict, value.load_state_dict)
 
@@ -217,11 +222,11 @@ def _local_class(name: str) -> type | None:
 
 def library_of(kind: type) -> str | None:
     """Return the installed package that defines a class, or None if it belongs to the script."""
-    return _library_of_module(kind.__module__)
+    return library_of_module(kind.__module__)
 
 
 @cache
-def _library_of_module(module: str) -> str | None:
+def library_of_module(module: str) -> str | None:
     package, file = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
     is_installed = "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
     is_library = is_installed or package in sys.stdlib_module_names or package == "procguard"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ MT19937_BYTES = 625 * 4
 """The size of NumPy's 624 words of state and its position in them."""
 DEVICE_KEYS = ("cuda", "devices")
 """The entries for the current CUDA device, and for all devices of the accelerator by their index."""
-_GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 
 
 def generator_state() -> dict[str, Any]:
@@ -99,14 +99,31 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
         torch.cuda.set_rng_state(state["cuda"])
 
 
+class Sources(TypedDict):
+    """The global RNG state, and that of some generators of the script."""
+
+    shared: dict[str, Any]
+    own: list[dict[str, Any]]
+
+
+def read_sources(generators: Sequence[Any]) -> Sources:
+    return Sources(shared=generator_state(), own=[state_of(each) for each in generators])
+
+
+def restore_sources(saved: Sources, generators: Sequence[Any]) -> None:
+    restore_generators(saved["shared"], 0)
+    for state, live in zip(saved["own"], generators, strict=False):
+        restored(state, live)
+
+
 @contextmanager
-def preserved() -> Iterator[None]:
+def preserved(generators: Sequence[Any] = ()) -> Iterator[None]:
     """Undo whatever the block draws, for calls of the script's code that a plain run would not make."""
-    state = generator_state()
+    state = read_sources(generators)
     try:
         yield
     finally:
-        restore_generators(state, 0)
+        restore_sources(state, generators)
 
 
 @cache
@@ -125,7 +142,7 @@ def _device_modules() -> list[Any]:
 
 
 def is_generator(value: Any) -> bool:
-    return isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom)
+    return isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
 
 
 def state_of(generator: Any) -> dict[str, Any]:

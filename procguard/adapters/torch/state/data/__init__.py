@@ -3,5 +3,8 @@
 - ``position``: the loaders that the training loop reads.
 - ``other_loaders``: the persistent workers of the rest.
 - ``tracker``: follows one ``DataLoader``. ``workers``: its counterpart in the loader's worker processes.
+- ``first_batch`` and ``contents``: check in a resume that the data is still the same.
+- ``script_loaders``: finds the steps of a hand-written loop. ``followed``: one of its loaders, whose ``iter``
+  is taken over by ``interception``.
 - ``records``: what they store.
 """

@@ -9,9 +9,16 @@ from functools import cache
 from itertools import islice
 from typing import Any
 
+from procguard.adapters.torch.state import findings
 from procguard.adapters.torch.state.attributes import Attributes, empty_record
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
-from procguard.adapters.torch.state.data.records import LoaderRecord, PositionRecord, StatefulRecord, new_pass
+from procguard.adapters.torch.state.data.records import (
+    LoaderRecord,
+    OtherLoadersRecord,
+    PositionRecord,
+    StatefulRecord,
+    new_pass,
+)
 from procguard.adapters.torch.state.data.tracker import LOOKAHEAD, LoaderTracker, listening
 from procguard.adapters.torch.state.data.workers import loader_attributes
 from procguard.adapters.torch.state.object_values import decoded, encoded
@@ -29,10 +36,18 @@ class DataPosition:
 
     Args:
         report_progress: called for each batch of a replay, which can take long.
+        follows_others: False if the caller has several positions, and saves ``OtherLoaders`` itself.
+        generators: see ``FirstBatch``.
     """
 
-    def __init__(self, report_progress: Callable[[], None]) -> None:
-        self._report_progress = report_progress
+    def __init__(
+        self,
+        report_progress: Callable[[], None],
+        *,
+        follows_others: bool = True,
+        generators: Sequence[Any] = (),
+    ) -> None:
+        self._report_progress, self._generators = report_progress, generators
         self._trackers: dict[LoaderTracker, int] = {}
         """The loaders of this epoch, in the order of their first pass, with their totals before it."""
         self._earlier: list[LoaderTracker] = []
@@ -40,7 +55,7 @@ class DataPosition:
         """The records of the loaders that the replay has not reached yet."""
         self._rng: dict[str, Any] | None = None
         self._attributes_of = cache(_attributes_of)
-        self._others = OtherLoaders()
+        self._others = OtherLoaders() if follows_others else None
         self.is_finished = False
 
     def begin_epoch(self) -> None:
@@ -56,31 +71,46 @@ class DataPosition:
     def _add(self, tracker: LoaderTracker) -> None:
         if tracker not in self._trackers:
             self._trackers[tracker] = tracker.total
+            tracker.first_batch.generators = self._generators
             tracker.resume = self._pending.pop(0) if self._pending else None
 
-    def save(self, batches: int, loaders: Sequence[Any]) -> PositionRecord:
-        """Return the position after ``batches`` batches of this epoch, which came from ``loaders``."""
-        ahead = {tracker: tracker.total - before - batches for tracker, before in self._trackers.items()}
+    def save(self, batches: int, loaders: Sequence[Any], *, untrained: int = 0) -> PositionRecord:
+        """Return the position after ``batches`` batches of this epoch, which came from ``loaders``.
+
+        The replay really loads the last ``untrained`` of them.
+        """
+        trained = batches - untrained
+        ahead = {tracker: tracker.total - before - trained for tracker, before in self._trackers.items()}
         skips = all(0 <= count <= LOOKAHEAD and not tracker.is_stream for tracker, count in ahead.items())
-        records = [tracker.save(batches, count if skips else None) for tracker, count in ahead.items()]
+        records = [tracker.save(trained, count if skips else None) for tracker, count in ahead.items()]
         if not records:
             records = [
                 each.save_between_passes(with_attributes=not self.is_finished) for each in self._earlier
             ]
         stateful = None
-        if loaders and all(map(_is_stateful, loaders)):
+        if loaders and all(map(is_stateful, loaders)):
             stateful = [
                 StatefulRecord(state=encoded(each.state_dict()), attributes=self._attributes_of(each).save())
                 for each in loaders
             ]
-        others = self._others.save(except_for=[*self._trackers, *self._earlier])
+        others = OtherLoadersRecord(loaders={}, reused=[])
+        if self._others is not None:
+            others = self._others.save(except_for=[*self._trackers, *self._earlier])
         return PositionRecord(
             batches=batches, rng=self._rng, loaders=records, stateful=stateful, others=others, is_exact=True
         )
 
-    def return_to(self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate) -> Iterator[Any]:
-        """Return an iterator that continues at ``saved``. The caller restores the global RNG state."""
-        self._others.load(saved["others"])
+    def return_to(
+        self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate, *, compares: bool = True
+    ) -> Iterator[Any]:
+        """Return an iterator that continues at ``saved``. The caller restores the global RNG state.
+
+        With ``compares``, report to ``findings`` whether the data is the same as before.
+        """
+        if self._others is not None:
+            self._others.load(saved["others"])
+        if not compares:
+            saved = {**saved, "loaders": [{**each, "first_batch": None} for each in saved["loaders"]]}
         records = saved["loaders"]
         if saved["stateful"] is None:
             iterator = self._replay_or_reload(saved, iterate)
@@ -93,12 +123,9 @@ class DataPosition:
         for tracker, record in zip(self._trackers, records, strict=False):
             if (current := record["current_pass"]) is not None and current["check"] is not None:
                 tracker.attributes.apply(record["attributes"], iterated=True)
-                if current["check"] != tracker.check:
-                    _log.warning(
-                        "The training data comes in another order than before the restart, so this epoch "
-                        "repeats some samples and omits others. Keep the data as it is, and seed whatever "
-                        "shuffles it"
-                    )
+                if compares:
+                    kind = int(tracker.is_stream)  # a stream has no indices
+                    _compare_order(current["check"][kind], tracker.check[kind])
         has_workers = any(getattr(each, "num_workers", 0) for each in loaders)
         is_untracked = has_workers and saved["is_exact"] and not records
         if is_untracked or any(each["workers"] and each["workers"]["are_lost"] for each in records):
@@ -165,6 +192,16 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
     )
 
 
+def _compare_order(saved: int, replayed: int) -> None:
+    if saved != replayed:
+        _log.warning(
+            "The training data comes in another order than before the restart, so this epoch repeats some "
+            "samples and omits others. Keep the data as it is, and seed whatever shuffles it"
+        )
+    if saved or replayed:
+        findings.data_compared(saved == replayed)
+
+
 def _without_skipping(record: LoaderRecord) -> LoaderRecord:
     changed = record.copy()
     if record["current_pass"] is not None:
@@ -184,6 +221,6 @@ def _attributes_of(loader: Any) -> Attributes:
     return loader_attributes(getattr(loader, "dataset", None), getattr(loader, "collate_fn", None))
 
 
-def _is_stateful(loader: Any) -> bool:
+def is_stateful(loader: Any) -> bool:
     """Accelerate's wrapper has the methods even if the loader inside it does not."""
     return hasattr(type(getattr(loader, "base_dataloader", loader)), "load_state_dict")

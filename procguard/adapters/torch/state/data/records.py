@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, TypedDict
 
 from procguard.adapters.torch.state.attributes import AttributesRecord
+from procguard.adapters.torch.state.rng import Sources
 
 
 class RandomState(TypedDict):
@@ -42,7 +43,24 @@ class WorkersRecord(TypedDict):
     """Whether the workers had loaded batches that never arrived, so that their states are unknown."""
 
 
-class LoaderRecord(TypedDict):
+class FirstBatchRecord(TypedDict):
+    """The first batch of the latest pass that has loaded one."""
+
+    index: str
+    state: RandomState | None
+    """That of the process which has loaded it, just before. None for a new worker."""
+    base_seed: int | None
+    """None without workers."""
+    checksums: list[int]
+    selection: int | None
+    """If that pass is over, a checksum of the rows that the dataset now selects."""
+
+
+class _OptionalLoaderEntries(TypedDict, total=False):
+    first_batch: FirstBatchRecord | None
+
+
+class LoaderRecord(_OptionalLoaderEntries):
     attributes: AttributesRecord
     """Those of the dataset, the sampler and the collate function when the snapshot was taken."""
     current_pass: PassRecord | None
@@ -76,6 +94,35 @@ class PositionRecord(TypedDict):
     others: OtherLoadersRecord
     is_exact: bool
     """False if another number of ranks saved the position."""
+
+
+class FollowedRecord(TypedDict):
+    """One loader of a hand-written loop. ``Pass`` and ``FollowedLoader`` describe the fields."""
+
+    number: int
+    serial: int
+    offset: int
+    untrained: int
+    is_open: bool
+    is_inner: bool
+    is_exhausted: bool
+    trained: list[int]
+    length: int | None
+    batch_size: int | None
+    position: PositionRecord
+    random: list[tuple[int, Sources]]
+    wrappers_at_start: AttributesRecord
+    wrappers: AttributesRecord
+
+
+class ScriptLoadersRecord(TypedDict):
+    loaders: list[FollowedRecord | None]
+    """None for a loader that has had no pass."""
+    leader: int | None
+    """The index of the loader whose request has ended the step. None between two epochs."""
+    others: OtherLoadersRecord
+    ranks: int
+    batches_per_step: int
 
 
 def new_pass(start: RandomState) -> PassRecord:

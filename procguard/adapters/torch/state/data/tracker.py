@@ -25,6 +25,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.attributes import AttributesRecord, Selector, empty_record
+from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
     LoaderRecord,
     PassRecord,
@@ -55,6 +56,8 @@ class LoaderTracker:
         self.attributes = loader_attributes(loader.dataset, loader.collate_fn, sampling)
         self.loader = weakref.ref(loader)
         self.is_stream = isinstance(loader.dataset, IterableDataset)
+        self.first_batch = FirstBatch(self.attributes)
+        self._has_workers, self._is_ordered = bool(loader.num_workers), getattr(loader, "in_order", True)
         self.resume: LoaderRecord | None = None
         self.loads_iterated = False
         self.total, self.check = 0, [0, 0]
@@ -93,6 +96,9 @@ class LoaderTracker:
             self.resume = {**resume, "current_pass": current or new_pass(self._stored(start))}
         if workers.is_persistent:
             workers.dataset = self.attributes.capture(lambda node, *_: node.is_data, declared=True)
+        if resume is not None and (first_batch := resume.get("first_batch")):
+            with self.loading():
+                self.first_batch.compare(loader, first_batch)
         return Worker(loader, {} if saved is None else saved["states"])
 
     def choose_base_seed(self, drawn: int) -> int:
@@ -111,11 +117,16 @@ class LoaderTracker:
         self._workers.begin_pass(None if resume is None else resume["workers"], self._yielded)
         if replayed is not None:
             self._restore(replayed["start"])
+        self.first_batch.begin_pass(is_replayed=replayed is not None)
         self._start, self._draws = self._whole_state(), {}
         self._yielded, self._drawn, self.check = 0, 0, [0, 0]
         self._placeholders = 0 if replayed is None else replayed["placeholders"]
 
     def draw(self, next_index: Callable[[], Any]) -> Any:
+        if self.is_stream and self._has_workers and self._drawn:
+            return (
+                next_index()
+            )  # it carries no information, and the workers' timing decides how many there are
         if self._replayed is not None and self._drawn in self._replayed["draws"]:
             self._restore(self._replayed["draws"][self._drawn])
         if not self._drawn:
@@ -123,11 +134,16 @@ class LoaderTracker:
         elif not self._is_skipping:
             selector = _is_cheap_or_changed if self._is_read_ahead else is_cheap
             self._draws[self._drawn] = self._state(selector, declared=self._is_read_ahead)
+        is_first_load = not (self._drawn or self._is_skipping or self.is_stream)
         try:
             index = next_index()
         finally:
             self._drawn += 1
         self.check[0] = zlib.crc32(repr(index).encode(), self.check[0])
+        if is_first_load and not self._has_workers:
+            self.first_batch.requested_in_process(index)
+        elif is_first_load and self._is_ordered and not self._workers.are_lost:
+            self.first_batch.requested(index, self._workers.states_before(0).get(0), self._workers.base_seed)
         return index
 
     def skip(self, next_index: Callable[[], Any]) -> int:
@@ -149,6 +165,7 @@ class LoaderTracker:
         return listening(None)  # a dataset may iterate over a loader of its own
 
     def record(self, batch: Any, sent: WorkerState | None = None) -> None:
+        self.first_batch.arrived(batch)
         if sent is not None:
             self._workers.record(self._yielded, sent)
         if self.is_stream:
@@ -185,7 +202,13 @@ class LoaderTracker:
         )
         workers = self._workers_record(skipped)
         workers["are_lost"] = self._workers.are_lost and (ahead is None or skipped < len(workers["states"]))
-        return LoaderRecord(attributes=attributes, current_pass=current, workers=workers, total=self.total)
+        return LoaderRecord(
+            attributes=attributes,
+            current_pass=current,
+            workers=workers,
+            total=self.total,
+            first_batch=self.first_batch.save(self._stored, is_in_pass=True),
+        )
 
     def save_between_passes(self, *, with_attributes: bool, with_generators: bool = True) -> LoaderRecord:
         attributes = self.attributes.save()
@@ -194,7 +217,14 @@ class LoaderTracker:
                 self.attributes.capture(_is_generator, declared=False) if with_generators else empty_record()
             )
         workers = self._workers_record(self._yielded) if self._workers.is_persistent else None
-        return LoaderRecord(attributes=attributes, current_pass=None, workers=workers, total=self.total)
+        first_batch = self.first_batch.save(self._stored, is_in_pass=False) if with_attributes else None
+        return LoaderRecord(
+            attributes=attributes,
+            current_pass=None,
+            workers=workers,
+            total=self.total,
+            first_batch=first_batch,
+        )
 
     def _workers_record(self, before: int) -> WorkersRecord:
         workers = self._workers

@@ -1,0 +1,38 @@
+"""What the adapter reads from CPython's frames."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from types import FrameType
+from typing import Any
+
+
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return the local variables of a running function, without extending their lives."""
+    cached = frame.f_locals
+    variables = dict(cached)
+    # Before Python 3.13, the frame keeps this copy, and with it the tensors of the current step. It has more
+    # than three references if the script holds it as the result of ``locals()``.
+    is_copy = type(cached) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_copy and sys.getrefcount(cached) <= 3 and frame.f_trace is None:
+        for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+            cached.pop(name, None)
+    return variables
+
+
+def is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def is_leaving_loop(generator: FrameType) -> bool:
+    """Return whether ``break`` or ``return`` is closing a generator.
+
+    An exception in the loop's body sends the same ``GeneratorExit``. But then the consumer is still at the
+    instruction that has failed, not at the one that drops the iterator, which cannot fail.
+    """
+    frame = generator.f_back
+    while frame is not None and is_generator(frame):  # a wrapper, such as tqdm's
+        frame = frame.f_back
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")

@@ -1,0 +1,309 @@
+"""The front end behind ``Checkpointer(loader=...)``: counts a script's epochs, and ends its steps.
+
+A step ends when the loop requests the first batch after an update. The last step of an epoch therefore
+includes the validation and the top of the next epoch. A resume runs that top again, and undoes its effects.
+"""
+
+from __future__ import annotations
+
+import atexit
+import copy
+import logging
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, TypedDict
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.internals.frames import is_leaving_loop
+from procguard.adapters.torch.one_world.session import Session
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
+from procguard.adapters.torch.state.data.script_loaders import ScriptLoaders
+from procguard.adapters.torch.state.forgotten import ForgottenState
+from procguard.adapters.torch.state.job import Part
+from procguard.adapters.torch.state.updates import Updates
+from procguard.adapters.torch.state.variables import generators_in
+from procguard.adapters.torch.state.wrappers import inner_scheduler
+from procguard.client.progress import report_progress
+from procguard.env import LAUNCH_DIRECTORY
+from procguard.errors import UsageError
+from procguard.system.logs import once_per_console
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class EpochsRecord(TypedDict):
+    epoch: int
+    random: rng.Sources
+    """The RNG state at the top of the epoch, where the script may draw a subset or build a loader."""
+    loaders: ScriptLoadersRecord
+    left_by: tuple[str, int] | None
+    """The launch and the ID of the process, if the script has left the loop early."""
+
+
+class EpochLoop:
+    """The part of the job's state that is the position of a hand-written loop.
+
+    Args:
+        objects: the values of ``Checkpointer(state=...)``.
+        engine: a DeepSpeed engine, which counts its own updates.
+    """
+
+    record_type = EpochsRecord
+    _session: Session
+    _forgotten: ForgottenState
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Any], objects: Sequence[Any], engine: Any = None
+    ) -> None:
+        self._model, self._engine, self._generators = model, engine, generators_in(objects)
+        schedulers = [inner_scheduler(each) for each in objects]
+        self._schedulers = [each for each in schedulers if isinstance(each, LRScheduler)]
+        self._rank, self._ranks = (
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        )
+        self.loaders = ScriptLoaders(self, self._ranks, self._generators, report_progress)
+        declared = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
+        self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
+        self._random = rng.read_sources(self._generators)
+        self._left_by: tuple[str, int] | None = None
+        self._settings: list[dict[str, Any]] = []
+        self._epoch = self._steps = self._steps_before_epoch = self._engine_steps = 0
+        self._has_begun = self._is_closed = self._has_warned = False
+        self._has_updated = self._is_step_complete = self._has_fetched = self._was_training = False
+
+    @property
+    def parts(self) -> dict[str, Part]:
+        return {"epochs": self, "gradients": self._updates}
+
+    @contextmanager
+    def following(self, loaders: Sequence[Any]) -> Iterator[None]:
+        """Follow ``loaders`` from now on, unless the block fails."""
+        try:
+            for each in loaders:
+                self.follow(each)
+            yield
+        except BaseException:
+            self._detach()
+            raise
+
+    def follow(self, loader: Any) -> None:
+        if not self._is_closed:
+            self.loaders.add(loader)
+
+    def attach(self, session: Session, forgotten: ForgottenState) -> None:
+        if session.is_resuming and self.loaders.saved is None:
+            session.close_after_error()
+            raise UsageError(
+                f"step {session.step} was saved without loader=, so its epoch and batch are unknown; finish "
+                "that job with its earlier script, or choose another checkpoint directory"
+            )
+        self._session, self._forgotten, self._steps = session, forgotten, session.step
+        self._engine_steps = getattr(self._engine, "global_steps", 0)
+        # This runs before the session's exit handler, which would save the middle of a step.
+        atexit.register(self.close_after_error)
+
+    def save(self) -> EpochsRecord:
+        return EpochsRecord(
+            epoch=self._epoch, random=self._random, loaders=self.loaders.save(), left_by=self._left_by
+        )
+
+    def layout(self) -> None:
+        """The record has no sharded tensors, and ``save`` does not work during a resume."""
+
+    def load(self, record: EpochsRecord) -> list[str]:
+        if not self._has_begun:
+            self._epoch, self._random, self._left_by = record["epoch"], record["random"], record["left_by"]
+            self.loaders.saved = record["loaders"]
+        return []
+
+    # --- epochs -------------------------------------------------------------------------------------
+
+    def epochs(self, start: int, stop: int) -> Iterator[int]:
+        if self._has_begun or self._is_closed:
+            raise UsageError(
+                "this Checkpointer has already run its epochs; use one loop for all phases of training, or "
+                "give each phase its own Checkpointer and directory"
+            )
+        self._has_begun, self._settings = True, [_numbers_in(each) for each in self._hyperparameters()]
+        if self.loaders.saved is None:
+            self._epoch = start
+        elif self._was_left_in_this_launch():
+            stop = self._epoch
+        self._left_by = None
+        return self._run(stop)
+
+    def _run(self, stop: int) -> Iterator[int]:
+        while self._epoch < stop:
+            self._begin_epoch()
+            try:
+                yield self._epoch
+            except GeneratorExit:
+                if is_leaving_loop(sys._getframe()):
+                    self.leave()
+                raise
+            if self._is_closed:
+                return
+            if self.loaders.saved is not None:
+                raise UsageError(
+                    f"the resumed epoch {self._epoch} did not read the loader where it was saved; pass the "
+                    "same loaders in the same order, or choose another checkpoint directory"
+                )
+            self._end_epoch()
+            if self.is_step_complete and not self._has_fetched:
+                self._end_unfollowed_epoch()
+        self._finish()
+
+    def _begin_epoch(self) -> None:
+        if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
+            self.loaders.return_to_position()
+        if self.loaders.saved is None:
+            self._random = rng.read_sources(self._generators)
+        else:
+            rng.restore_sources(self._random, self._generators)
+        self._steps_before_epoch, self._has_fetched, self._has_updated = self.step, False, False
+        self.loaders.begin_epoch()
+
+    def _end_epoch(self, *, is_complete: bool = True) -> None:
+        self._epoch += is_complete
+        self._updates.end_epoch()
+        self.loaders.end_epoch()
+
+    def _end_unfollowed_epoch(self) -> None:
+        if self.step > self._steps_before_epoch and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "An epoch has trained without reading a loader of the Checkpointer in the training thread, "
+                "so the job is saved only between epochs. Pass the object that the loop iterates over as "
+                "loader=, or call checkpointer.follow() with each epoch's new loader"
+            )
+        self.end_step()
+
+    # --- steps --------------------------------------------------------------------------------------
+
+    @property
+    def step(self) -> int:
+        self._read_engine()
+        return self._steps
+
+    @property
+    def is_step_complete(self) -> bool:
+        self._read_engine()
+        return self._is_step_complete
+
+    def report_update(self) -> None:
+        """Where updates are visible, the script's word could only put a snapshot inside an accumulation."""
+        if not self._updates.optimizers and self._engine is None:
+            self._updated()
+
+    def _read_engine(self) -> None:
+        if self._engine is not None and self._engine.global_steps != self._engine_steps:
+            self._engine_steps = self._engine.global_steps
+            self._updated()
+
+    def _updated(self) -> None:
+        if not self._has_updated and self.loaders.saved is None:
+            self._steps += 1
+            self._has_updated = self._is_step_complete = True
+            self._was_training = self._model.training
+            self.loaders.updated()
+
+    def is_evaluating(self) -> bool:
+        has_left_training_mode = self._was_training and not self._model.training
+        return not torch.is_grad_enabled() or (
+            has_left_training_mode and self.step > self._steps_before_epoch
+        )
+
+    def end_step(self) -> None:
+        if not self._has_begun:
+            raise UsageError("with loader=, train inside of `for epoch in checkpointer.epochs(count)`")
+        self._is_step_complete = False
+        self._forgotten.step_ended(each.loader for each in self.loaders.followed)
+        try:
+            self._session.end_step(self._steps, copies_in_background=True)
+        except SystemExit:
+            self._detach()
+            raise
+
+    def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None:
+        if is_leading:
+            self._has_updated, self._has_fetched = False, True
+        if is_leading and not is_evaluation:
+            self._is_step_complete = False
+            self._updates.begin_batch()
+        if not is_evaluation and self.loaders.saved is None:
+            self._session.batch_fetched(batch)
+
+    # --- resuming -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def returning(self) -> Iterator[None]:
+        """Undo what the script has done since the load, except for hyperparameters set before the loop."""
+        self._session.load_again()
+        for live, assigned in zip(self._hyperparameters(), self._settings, strict=False):
+            live.update(assigned)
+        yield
+        self._session.finish_resume(has_replayed=True)
+
+    def _hyperparameters(self) -> list[dict[str, Any]]:
+        groups = [group for each in self._updates.optimizers for group in each.param_groups]
+        return [*map(vars, self._schedulers), *groups]
+
+    def _was_left_in_this_launch(self) -> bool:
+        """After early stopping, a restart must not train again. A new launch continues. Collective."""
+        if self._left_by is None:
+            return False
+        launch, pid = self._left_by
+        is_restart = launch == LAUNCH_DIRECTORY.read(os.environ) and pid != os.getpid()
+        return any(RankGroup(self._rank, self._ranks).gather(is_restart))  # a new node has another launcher
+
+    # --- closing ------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Save a loop that the script has left early."""
+        if self._is_closed:
+            return
+        self._left_by = LAUNCH_DIRECTORY.read(os.environ) or "", os.getpid()
+        if self.loaders.saved is None and not self.loaders.leave_pass():
+            self._end_epoch(is_complete=self.step > self._steps_before_epoch)
+        with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
+            self._finish()
+
+    def _finish(self) -> None:
+        try:
+            if self.loaders.saved is not None and self._has_begun:
+                with self.returning():
+                    pass
+            elif self.step > self._session.step:
+                self.end_step()
+            self._session.close()
+        finally:
+            self.close_after_error()
+
+    def close_after_error(self) -> None:
+        """Keep the newest snapshot, because the live state may be from anywhere in a step."""
+        try:
+            self._session.close_after_error()
+        finally:
+            self._detach()
+
+    def _detach(self) -> None:
+        self._is_closed = True
+        atexit.unregister(self.close_after_error)
+        self._updates.close()
+        self.loaders.close()
+
+
+def _numbers_in(settings: dict[str, Any]) -> dict[str, Any]:
+    def is_number(value: Any) -> bool:
+        return all(map(is_number, value)) if type(value) in (list, tuple) else isinstance(value, (int, float))
+
+    return {key: copy.deepcopy(each) for key, each in settings.items() if is_number(each)}

@@ -1,0 +1,107 @@
+"""Checks that a loader has the same data as before a restart, by loading one earlier batch again.
+
+Equal indices prove little, because an unseeded split puts other samples behind them. Training only computes
+checksums of the first batch of each pass. All additional loading happens in a resume.
+"""
+
+from __future__ import annotations
+
+import ast
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch.state.digests import digests
+from procguard.adapters.torch.state.graph import ObjectGraph
+from procguard.adapters.torch.state.objects import is_array, members_of
+from procguard.adapters.torch.state.signatures import is_dense
+from procguard.adapters.torch.state.values import SCALARS
+
+LEAVES_MAX, CHECKSUMS_MAX, NESTING_MAX = 1024, 16, 4
+INDICES_MAX, SELECTED_ROWS = 1 << 16, 16
+
+
+def checksums_of(batch: Any) -> list[int]:
+    """Tensors on a device are left out, because reading them would wait for it."""
+    leaves = list(islice(_leaves(batch), LEAVES_MAX))
+    arrays = [each for each in leaves if type(each) not in SCALARS]
+    if leaves and not arrays:  # next to tensors, text is often a path, which may differ between nodes
+        return [zlib.crc32(ascii(leaves).encode())]
+    checksums = []
+    for each in arrays[:CHECKSUMS_MAX]:
+        if is_array(each) and not each.dtype.hasobject:
+            checksums.append(zlib.crc32(each.tobytes()))
+        elif isinstance(each, torch.Tensor) and each.is_cpu:
+            with torch.no_grad():
+                plain = each.as_subclass(torch.Tensor) if each.layout is torch.strided else each
+            checksums += map(zlib.crc32, digests([plain] if is_dense(plain) else []))
+    return checksums
+
+
+def _leaves(value: Any, nesting: int = 0) -> Iterator[Any]:
+    if type(value) in SCALARS or isinstance(value, torch.Tensor) or is_array(value):
+        yield value
+    elif nesting < NESTING_MAX:
+        if not isinstance(value, (list, tuple)):
+            named = value if isinstance(value, Mapping) else members_of(value)
+            value = [named[key] for key in sorted(named, key=str)]  # the keys may have come from a set
+        for each in value:
+            yield from _leaves(each, nesting + 1)
+
+
+def index_as_text(index: Any) -> str:
+    """Return what a sampler has yielded as one string, which a snapshot need not traverse.
+
+    Raises:
+        TypeError: the index is too long, or is more than numbers and strings.
+    """
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, (torch.Tensor, np.ndarray, np.generic)) and getattr(value, "is_cpu", True):
+            value = value.tolist()
+        if type(value) in SCALARS:
+            return value
+        if type(value) in (list, tuple) and len(value) <= INDICES_MAX:
+            return type(value)(map(plain, value))
+        raise TypeError(type(value).__name__)
+
+    return repr(plain(index))
+
+
+def loader_of_one_batch(loader: DataLoader[Any], index: str, **options: Any) -> DataLoader[Any]:
+    """Return a loader that leaves the sampler and the generator of ``loader`` alone."""
+    indices = [ast.literal_eval(index)]
+    if loader.batch_sampler is None:
+        return DataLoader(loader.dataset, None, sampler=indices, generator=torch.Generator(), **options)
+    return DataLoader(loader.dataset, batch_sampler=indices, generator=torch.Generator(), **options)
+
+
+def is_reproduced(saved: list[int], load: Callable[[int], list[int]], workers: int) -> bool | None:
+    """Return whether ``load``, given a number of workers, has the saved checksums. None if unknown."""
+    if load(min(workers, 1)) == saved:  # one worker starts faster, and rarely loads anything else
+        return True
+    first, second = load(workers), load(workers)
+    if not len(saved) == len(first) == len(second):
+        return None
+    # What differs between two attempts draws from a source that no snapshot holds, and proves nothing.
+    if any(old != new == again for old, new, again in zip(saved, first, second, strict=True)):
+        return False
+    return True if saved in (first, second) else None
+
+
+def selection_of(graph: ObjectGraph) -> int:
+    """Return a checksum of the first rows in a dataset's own tables, such as the indices of a ``Subset``."""
+    checksums = []
+    for node in graph.nodes.values():
+        for key, value in members_of(node.get()).items() if node.is_data else ():
+            is_table = is_array(value) or (type(value) is torch.Tensor and is_dense(value))
+            if isinstance(value, (list, tuple)) or (is_table and value.ndim):
+                checksums += checksums_of(value[:SELECTED_ROWS])
+            elif key == "_fingerprint":  # Hugging Face's datasets keep their tables in Arrow
+                checksums += checksums_of(value)
+    return zlib.crc32(repr(checksums).encode())

@@ -1,0 +1,127 @@
+"""Remembers how a loader produced the first batch of a pass, and repeats that for ``contents``."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch.internals import loaders
+from procguard.adapters.torch.state import findings, rng
+from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
+from procguard.adapters.torch.state.data import contents
+from procguard.adapters.torch.state.data.records import FirstBatchRecord, RandomState
+from procguard.adapters.torch.state.data.workers import Worker
+from procguard.system.logs import once_per_console
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+class FirstBatch:
+    """No error leaves this class, because an unusual batch or dataset must not end a healthy job.
+
+    Attributes:
+        generators: those of the script, from which a dataset may draw without owning them.
+    """
+
+    def __init__(self, attributes: Attributes) -> None:
+        self.generators: Sequence[Any] = ()
+        self._attributes = attributes
+        self._requested: FirstBatchRecord | None = None
+        self._loaded: FirstBatchRecord | None = None
+        self._is_of_this_pass = False
+
+    def begin_pass(self, *, is_replayed: bool) -> None:
+        self._requested = None
+        self._is_of_this_pass &= is_replayed
+
+    def requested_in_process(self, index: Any) -> None:
+        self.requested(index, RandomState(rng=rng.generator_state(), attributes=self._dataset_state()), None)
+
+    def requested(self, index: Any, state: RandomState | None, base_seed: int | None) -> None:
+        with suppress(TypeError):
+            text = contents.index_as_text(index)
+            self._requested = FirstBatchRecord(
+                index=text, state=state, base_seed=base_seed, checksums=[], selection=None
+            )
+
+    def arrived(self, batch: Any) -> None:
+        record, self._requested = self._requested, None
+        if record is not None:
+            with suppress(Exception):
+                record["checksums"] = contents.checksums_of(batch)
+                self._loaded, self._is_of_this_pass = record, True
+
+    def save(
+        self, stored: Callable[[RandomState], RandomState], *, is_in_pass: bool
+    ) -> FirstBatchRecord | None:
+        if self._loaded is None or not self._loaded["checksums"]:
+            return None
+        record = self._loaded.copy()
+        record["state"] = record["state"] and stored(record["state"])
+        with suppress(Exception):
+            if not (is_in_pass and self._is_of_this_pass):
+                record["selection"] = contents.selection_of(self._attributes.graph)
+            return record
+        return None
+
+    def compare(self, loader: DataLoader[Any], saved: FirstBatchRecord) -> None:
+        """Call when the dataset is as it was when the saved pass got its workers."""
+        is_same = None
+        if bool(loader.num_workers) != (saved["base_seed"] is not None):
+            return
+        with suppress(Exception):
+            # Since an earlier pass, an epoch hook may have changed how the same rows are loaded.
+            selection = saved["selection"]
+            has_same_rows = selection and selection == contents.selection_of(self._attributes.graph)
+            load = partial(self._load, loader, saved)
+            is_same = contents.is_reproduced(saved["checksums"], load, loader.num_workers)
+            is_same = None if has_same_rows and not is_same else is_same
+        if is_same is False:
+            _log.warning(
+                "The training data has other contents than before the restart. If the script splits or "
+                "samples its dataset at random, seed that, or validation samples may now be trained on"
+            )
+            findings.data_compared(False)
+        elif is_same:
+            findings.data_compared(True)
+            self._loaded, self._is_of_this_pass = saved, saved["selection"] is None
+
+    def _load(self, loader: DataLoader[Any], saved: FirstBatchRecord, workers: int) -> list[int]:
+        with rng.preserved(self.generators):
+            return _load_in_worker(loader, saved, workers) if workers else self._load_here(loader, saved)
+
+    def _load_here(self, loader: DataLoader[Any], saved: FirstBatchRecord) -> list[int]:
+        attributes, before = self._attributes, self._dataset_state()
+        assert saved["state"] is not None
+        try:
+            attributes.apply(saved["state"]["attributes"])
+            rng.restore_generators(saved["state"]["rng"], 0)
+            (batch,) = contents.loader_of_one_batch(loader, saved["index"], collate_fn=loader.collate_fn)
+            return contents.checksums_of(batch)
+        finally:
+            attributes.find_changes()
+            attributes.apply(attributes.changed_part(before))
+
+    def _dataset_state(self) -> AttributesRecord:
+        return self._attributes.capture(lambda node, *_: node.is_data, declared=True)
+
+
+def _load_in_worker(loader: DataLoader[Any], saved: FirstBatchRecord, workers: int) -> list[int]:
+    worker = Worker(loader, {} if saved["state"] is None else {0: saved["state"]})
+    single = contents.loader_of_one_batch(
+        loader,
+        saved["index"],
+        num_workers=workers,
+        collate_fn=worker.collate,
+        worker_init_fn=worker.initialize,
+        multiprocessing_context=loader.multiprocessing_context,
+        timeout=loader.timeout,
+    )
+    ((batch, _),) = loaders.SeededIterator(single, lambda drawn: saved["base_seed"] or 0)
+    return contents.checksums_of(batch)

@@ -1,0 +1,243 @@
+"""One loader of a hand-written loop: its latest pass, and the way back to it through ``DataPosition``."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord, empty_record
+from procguard.adapters.torch.state.data.interception import own_iteration
+from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks, is_stateful
+from procguard.adapters.torch.state.data.records import FollowedRecord
+from procguard.adapters.torch.state.data.tracker import tracker_of
+from procguard.adapters.torch.state.graph import getter_of
+
+LAYERS_MAX = 64
+
+
+@dataclass(eq=False)
+class Pass:
+    """What is known about one iteration over a loader. It outlives the iterator."""
+
+    number: int
+    """Counts the loader's passes in this epoch from 1. It is 0 if the pass began before the epoch."""
+    serial: int
+    """Orders the passes of all loaders."""
+    is_inner: bool
+    """Whether it began inside the loop over another loader."""
+    get_iterator: Callable[[], Batches | None] = lambda: None
+    fetched: int = 0
+    untrained: int = 0
+    """How many of the fetched batches belong to a step that has not ended."""
+    offset: int = 0
+    """The index that the loop of this epoch has for the first batch."""
+    is_exhausted: bool = False
+    is_evaluation: bool = False
+    """Whether it may serve something other than training. It then ends no step until it has an update."""
+    has_trained: bool = False
+
+    @property
+    def is_open(self) -> bool:
+        return not self.is_exhausted and self.get_iterator() is not None
+
+
+class Batches:
+    """The iterator that the script gets. Nothing else holds it, so that dropping it stops its workers."""
+
+    source: Iterator[Any] | None = None
+
+    def __init__(self, owner: FollowedLoader, state: Pass, request: Callable[[Batches], Any]) -> None:
+        self.owner, self.state, self._request = owner, state, request
+        self.held = deque[Any]()
+        """The batches that have been fetched, and that the script has not received."""
+        state.get_iterator = weakref.ref(self)
+
+    def __iter__(self) -> Batches:
+        return self
+
+    def __next__(self) -> Any:
+        return self._request(self)
+
+    def __len__(self) -> int:
+        return len(self.owner.loader)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.source, name)
+
+
+class FollowedLoader:
+    """A ``DataLoader``, a wrapper around some, or any other object with ``__iter__``.
+
+    Args:
+        generators: those in the script's state, from which a loader may draw without owning them.
+
+    Attributes:
+        length: that of the loader when its latest pass began. None if it has no reliable one.
+        trained: the numbers of this epoch's passes that have led a step.
+    """
+
+    def __init__(self, loader: Any, generators: Sequence[Any], report_progress: Callable[[], None]) -> None:
+        self.loader, self.iterate = loader, own_iteration(loader)
+        self.latest: Pass | None = None
+        self.length: int | None = None
+        self.trained: list[int] = []
+        self.is_stateful = is_stateful(loader)
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+        self.batch_size = size if type(size) is int else None
+        self._generators = generators
+        self._position = DataPosition(report_progress, follows_others=False, generators=generators)
+        layers = _layers_of(loader)
+        self._wrappers = _own_attributes([each for each in layers if type(each) is not DataLoader])
+        self._wrappers_at_start = empty_record()
+        self._random: dict[int, rng.Sources] = {}
+        """The RNG state before some fetches, by their number. ``iter`` has the number -1."""
+        for each in layers:
+            if type(each) is DataLoader:
+                tracker_of(each)  # so that the changes of the first epoch's hook count as changes
+
+    def measure(self) -> int | None:
+        with suppress(TypeError, NotImplementedError):
+            if not isinstance(getattr(self.loader, "dataset", None), IterableDataset):
+                return len(self.loader)
+        return None
+
+    def begin(self, batches: Batches) -> None:
+        self._wrappers_at_start = self._wrapper_state()
+        self._random = {-1: rng.read_sources(self._generators)}
+        self._position.begin_epoch()
+        with self._position.fetching():
+            batches.source = self.iterate()
+        with rng.preserved(self._generators):  # a sampler may shuffle to count its batches
+            self.length = self.measure()
+
+    def fetch(self, batches: Batches, *, is_ahead: bool = False) -> None:
+        """Add a batch to ``batches.held``. ``is_ahead`` means that a resume may have to repeat this."""
+        state = batches.state
+        assert batches.source is not None
+        if is_ahead or not state.fetched:
+            self._random = {number: each for number, each in self._random.items() if number <= 0}
+            self._random[state.fetched] = rng.read_sources(self._generators)
+        try:
+            with self._position.fetching():
+                batches.held.append(next(batches.source))
+        except StopIteration:
+            state.is_exhausted = True
+            raise
+        state.fetched += 1
+        state.untrained += 1
+
+    def save(self, *, is_open: bool) -> FollowedRecord | None:
+        if (state := self.latest) is None:
+            return None
+        untrained = state.untrained if is_open and not self.is_stateful else 0
+        self._wrappers.find_changes()
+        return FollowedRecord(
+            number=state.number,
+            serial=state.serial,
+            offset=state.offset,
+            untrained=untrained,
+            is_open=is_open,
+            is_inner=state.is_inner,
+            is_exhausted=state.is_exhausted,
+            trained=list(self.trained),
+            length=self.length,
+            batch_size=self.batch_size,
+            position=self._position.save(state.fetched, [self.loader], untrained=untrained),
+            random=list(self._random.items()),
+            wrappers_at_start=self._wrappers.changed_part(self._wrappers_at_start),
+            wrappers=self._wrappers.capture(lambda node, value, has_changed: has_changed, declared=False),
+        )
+
+    def return_to(self, saved: FollowedRecord, batches: Batches) -> None:
+        """Make ``batches`` continue the saved pass. The caller restores the RNG state.
+
+        A finished pass is replayed too, because persistent workers and samplers carry state into the next.
+        """
+        self.latest = state = batches.state
+        position = saved["position"].copy()
+        state.number, state.serial, state.offset = saved["number"], saved["serial"], saved["offset"]
+        state.is_inner, state.is_exhausted = saved["is_inner"], saved["is_exhausted"]
+        state.fetched, state.untrained = position["batches"], saved["untrained"]
+        self.trained, self._random = list(saved["trained"]), dict(saved["random"])
+        state.has_trained = state.number in self.trained
+        position["batches"] += state.is_exhausted
+        latest = deque[Any](maxlen=state.untrained)
+
+        def iterate() -> Iterator[Any]:
+            self._wrappers.apply(saved["wrappers_at_start"])
+            self._wrappers_at_start = self._wrapper_state()
+            self._restore_random(-1)
+            if position["stateful"] and state.is_exhausted:
+                self.loader.state_dict()  # applies the loaded state. ``iter`` would also begin the next pass.
+                batches.source = iter(())
+            else:
+                batches.source = self.iterate()
+            return self._replayed(batches.source, latest)
+
+        # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
+        is_current = saved["is_open"] and saved["number"] > 0
+        self._position.return_to(position, [self.loader], iterate, compares=is_current)
+        if position["is_exact"]:
+            self._wrappers.apply(saved["wrappers"])
+        batches.held, self.length = deque(latest), self.measure()
+
+    def _replayed(self, source: Iterator[Any], latest: deque[Any]) -> Iterator[Any]:
+        number = 0
+        with suppress(StopIteration):
+            while True:
+                self._restore_random(number)
+                latest.append(next(source))
+                number += 1
+                yield None
+
+    def _restore_random(self, number: int) -> None:
+        if number in self._random:
+            rng.restore_sources(self._random[number], self._generators)
+
+    def _wrapper_state(self) -> AttributesRecord:
+        return self._wrappers.capture(lambda *_: True, declared=False)
+
+
+def rescaled(saved: FollowedRecord, length: int | None, factor: float, per_step: int) -> FollowedRecord:
+    """Return the record for the same share of a pass that has ``factor`` times as many batches."""
+    batches = int((saved["position"]["batches"] - saved["untrained"]) * factor)
+    if saved["is_open"]:
+        batches = min(batches, length - 1) if length else batches
+        batches -= batches % per_step
+    elif saved["is_exhausted"]:
+        batches = length or batches
+    return {**saved, "untrained": 0, "position": for_other_ranks(saved["position"], batches)}
+
+
+def _layers_of(loader: Any) -> list[Any]:
+    """Return ``loader``, and the wrappers and loaders inside it."""
+    layers = [loader]
+    for layer in layers:
+        if issubclass(type(layer), DataLoader):  # Accelerate's wrapper would pass ``isinstance``
+            continue
+        for key, each in objects.members_of(layer).items():
+            is_new = len(layers) < LAYERS_MAX and not any(each is known for known in layers)
+            is_loader = objects.is_iterated(each) and not objects.is_value(each)
+            # Fabric's wrapper has copies of its loader's attributes, which the tracker saves.
+            if is_new and is_loader and key not in ("dataset", "sampler", "batch_sampler"):
+                layers.append(each)
+    return layers
+
+
+def _own_attributes(wrappers: list[Any]) -> Attributes:
+    """Watch the values in wrappers, such as the count of passes from which Accelerate and Fabric shuffle."""
+    # Persistent workers take seconds to stop if a reference cycle holds their loader.
+    roots = {f"wrapper {index}": getter_of(each) for index, each in enumerate(wrappers)}
+    members = [each for wrapper in wrappers for each in objects.members_of(wrapper).values()]
+    others = [each for each in members if not objects.is_value(each)]
+    return Attributes(lambda: {name: get() for name, get in roots.items()}, excluded=others, data=roots)

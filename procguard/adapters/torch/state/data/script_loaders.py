@@ -1,0 +1,259 @@
+"""All loaders of a hand-written loop. Their requests show where one step ends and the next one begins.
+
+Of the open passes, the one that was read first in this epoch is the *leader*. A request for its next batch is
+the top of the loop's body, which is the only place that a restarted script can return to.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Protocol
+
+from procguard.adapters.torch.internals.frames import is_generator
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.data.followed import Batches, FollowedLoader, Pass, rescaled
+from procguard.adapters.torch.state.data.interception import intercept, release
+from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
+from procguard.adapters.torch.state.data.records import FollowedRecord, ScriptLoadersRecord
+
+
+class Loop(Protocol):
+    """What the loaders need from the training loop."""
+
+    @property
+    def is_step_complete(self) -> bool:
+        """Whether an update has followed the leader's latest training batch, and its step has not ended."""
+
+    def is_evaluating(self) -> bool: ...
+
+    def end_step(self) -> None: ...
+
+    def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None: ...
+
+    def returning(self) -> AbstractContextManager[None]: ...
+
+
+class ScriptLoaders:
+    """Follows the loaders from ``add`` until ``close``.
+
+    Attributes:
+        saved: the position to which the loop has yet to return.
+    """
+
+    def __init__(
+        self, loop: Loop, ranks: int, generators: Sequence[Any], report_progress: Callable[[], None]
+    ) -> None:
+        self.followed: list[FollowedLoader] = []
+        self.saved: ScriptLoadersRecord | None = None
+        self._loop, self._ranks, self._generators = loop, ranks, generators
+        self._report_progress, self._thread = report_progress, threading.get_ident()
+        self._others = OtherLoaders()
+        self._permanent: int | None = None
+        """How many loaders were added before this epoch. None between two epochs."""
+        self._by_first_request: list[FollowedLoader] = []
+        self._training: tuple[FollowedLoader, Pass] | None = None
+        """The leader of this epoch's latest step."""
+        self._resumed: tuple[Pass, int] | None = None
+        self._unclaimed: dict[FollowedLoader, Batches] = {}
+        """The restored passes that the script will begin inside the loop's body."""
+        self._serial, self._batches_per_step, self._was_left = 0, 1, False
+
+    def add(self, loader: Any) -> None:
+        """A loader that is added during an epoch is dropped at the end of that epoch."""
+        if not any(each.loader is loader for each in self.followed):
+            self.followed.append(each := FollowedLoader(loader, self._generators, self._report_progress))
+            intercept(loader, partial(self._begin_pass, each))
+
+    def begin_epoch(self) -> None:
+        self._permanent, self._by_first_request = len(self.followed), []
+        for each in self.followed:
+            each.trained = []
+            if (state := each.latest) is not None:
+                state.number, state.offset, state.has_trained = 0, -state.fetched, False
+
+    def end_epoch(self) -> None:
+        if self._permanent is not None:
+            self._drop_from(self._permanent)
+        self._permanent = self._training = self._resumed = None
+        self._mark_as_trained()
+
+    def leave_pass(self) -> bool:
+        """The script has left its loops. Return whether it has done so in the middle of a training pass."""
+        if self._training is None:
+            return False
+        leader, state = self._training
+        if self._loop.is_step_complete:
+            self._mark_as_trained()
+        is_at_end = state.is_exhausted or state.fetched - state.untrained == leader.length
+        self._was_left = state is leader.latest and not (is_at_end or self._is_partner_at_end(state))
+        return self._was_left
+
+    def close(self) -> None:
+        self._drop_from(0)
+        self._unclaimed, self._training = {}, None
+
+    def _drop_from(self, index: int) -> None:
+        for each in self.followed[index:]:
+            release(each.loader)
+            each.latest = None
+        self.followed, self._by_first_request = self.followed[:index], []
+
+    # --- following ----------------------------------------------------------------------------------
+
+    def updated(self) -> None:
+        """Call after the first update that follows a batch of the leader."""
+        if (leader := self._leader()) is not None and (state := leader.latest) is not None:
+            if not state.has_trained and state.number not in leader.trained:
+                leader.trained.append(state.number)
+            state.has_trained, state.is_evaluation = True, False
+            self._batches_per_step = max(1, state.untrained)
+
+    def _leader(self) -> FollowedLoader | None:
+        return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
+
+    def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
+        previous, leader = owner.latest, self._leader()
+        if (restored := self._unclaimed.pop(owner, None)) is not None and leader is not None:
+            return restored
+        has_trained = previous is not None and previous.has_trained
+        is_nested = previous and has_trained and owner is leader and previous.fetched != owner.length
+        if is_nested or threading.get_ident() != self._thread:
+            return owner.iterate()
+        if owner in self._by_first_request and not has_trained:
+            self._by_first_request.remove(owner)
+        self._serial += 1
+        state = Pass(previous.number + 1 if previous else 1, self._serial, leader not in (None, owner))
+        if previous and previous.is_exhausted and sys.exc_info()[0] is StopIteration:
+            # A loop that restarts its iterator in an ``except`` block could not skip an empty pass.
+            state.number, state.offset = previous.number, previous.offset + previous.fetched
+        elif owner.length and not state.is_inner and any(each.trained for each in self.followed):
+            # One rank may only look at a batch. But a generator that cycles through a loader must end every
+            # step, because the ranks' passes may end at different ones.
+            state.is_evaluation = not is_generator(sys._getframe(2))
+        owner.latest, batches = state, Batches(owner, state, self._request)
+        if self.saved is None:
+            owner.begin(batches)
+        return batches
+
+    def _request(self, batches: Batches) -> Any:
+        owner, state = batches.owner, batches.state
+        if state is not owner.latest or threading.get_ident() != self._thread:
+            if batches.source is None:
+                batches.source = owner.iterate()
+            return batches.held.popleft() if batches.held else next(batches.source)
+        if self.saved is not None and self._permanent is not None:
+            self._approach_position(self.saved, owner, state)
+        if batches.source is None:
+            owner.begin(batches)
+        if owner not in self._by_first_request:
+            self._by_first_request.append(owner)
+        if not state.fetched:
+            state.is_evaluation |= self._loop.is_evaluating()
+        is_leading = owner is self._leader()
+        if is_leading and not state.is_evaluation and self.saved is None:
+            self._training = owner, state
+            if self._loop.is_step_complete:
+                self._end_step(batches)
+        if not batches.held:
+            owner.fetch(batches)
+        self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
+        return batches.held.popleft()
+
+    def _end_step(self, batches: Batches) -> None:
+        """A step ends only if a batch follows, because scripts do not expect an empty pass after a resume."""
+        owner, state = batches.owner, batches.state
+        self._mark_as_trained()
+        if self._is_partner_at_end(state) or (owner.is_stateful and state.fetched == owner.length):
+            return
+        # The first batch is fetched early for another reason: a resume then has contents to compare.
+        if not (owner.is_stateful or batches.held or 0 < state.fetched < (owner.length or 0)):
+            owner.fetch(batches, is_ahead=True)
+        self._loop.end_step()
+
+    def _is_partner_at_end(self, leading: Pass) -> bool:
+        """Return whether ``zip`` is about to stop because of a shorter loader."""
+        for each in self.followed:
+            state = each.latest
+            is_partner = state and state.number and state.serial > leading.serial and not state.is_inner
+            if state and is_partner and state.fetched == each.length:
+                return 0 <= leading.fetched - state.fetched <= 1
+        return False
+
+    def _mark_as_trained(self) -> None:
+        for state in filter(None, (each.latest for each in self.followed)):
+            batches = state.get_iterator()
+            state.untrained = 0 if batches is None else len(batches.held)
+
+    # --- saving and resuming ------------------------------------------------------------------------
+
+    def save(self) -> ScriptLoadersRecord:
+        def is_open(state: Pass | None) -> bool:
+            return state is not None and (state.is_open or (self._was_left and not state.is_exhausted))
+
+        return ScriptLoadersRecord(
+            loaders=[each.save(is_open=is_open(each.latest)) for each in self.followed],
+            leader=None if self._training is None else self.followed.index(self._training[0]),
+            others=self._others.save(except_for=()),
+            ranks=self._ranks,
+            batches_per_step=self._batches_per_step,
+        )
+
+    @property
+    def first_batch(self) -> int:
+        if self.saved is None:
+            return self._resumed[1] if self._resumed and self._resumed[0].is_open else 0
+        leader = self.saved["leader"]
+        record = None if leader is None else self._fitted(self.saved, leader)
+        return max(0, record["offset"] + record["position"]["batches"] - record["untrained"]) if record else 0
+
+    def _approach_position(self, saved: ScriptLoadersRecord, owner: FollowedLoader, state: Pass) -> None:
+        """Of the passes before the interrupted one, those that have trained are empty. The rest run again."""
+        index = self.followed.index(owner)
+        if index >= len(saved["loaders"]) or (record := saved["loaders"][index]) is None:
+            return
+        if index == saved["leader"] and state.number >= record["number"]:
+            self._resumed, self._by_first_request = (state, self.first_batch), []
+            self.return_to_position()
+        elif state.number in record["trained"]:
+            state.is_exhausted = True
+            raise StopIteration
+
+    def return_to_position(self) -> None:
+        saved = self.saved
+        assert saved is not None
+        records = [(each, self._fitted(saved, index)) for index, each in enumerate(self.followed)]
+        with self._loop.returning(), rng.preserved(self._generators):
+            if saved["ranks"] == self._ranks:
+                self._others.load(saved["others"])
+            for owner, record in records:
+                if record is not None:
+                    self._return(owner, record)
+        self.saved, self._batches_per_step = None, saved["batches_per_step"]
+
+    def _return(self, owner: FollowedLoader, record: FollowedRecord) -> None:
+        batches = owner.latest.get_iterator() if owner.latest else None
+        if batches is None:
+            batches = Batches(owner, Pass(0, 0, is_inner=False), self._request)
+            if record["is_open"] and record["is_inner"]:
+                self._unclaimed[owner] = batches
+        owner.return_to(record, batches)
+        self._serial = max(self._serial, record["serial"])
+
+    def _fitted(self, saved: ScriptLoadersRecord, index: int) -> FollowedRecord | None:
+        """Return the record of a loader, for this job's number of ranks and batch size."""
+        if index >= len(saved["loaders"]) or (record := saved["loaders"][index]) is None:
+            return None
+        owner = self.followed[index] if index < len(self.followed) else None
+        factor = saved["ranks"] / self._ranks
+        if owner and owner.batch_size and record["batch_size"]:
+            factor *= record["batch_size"] / owner.batch_size
+        if factor == 1 and saved["ranks"] == self._ranks:
+            return record
+        length = owner.measure() if owner else None
+        if length and record["length"]:  # the ranks need not divide the data
+            factor = length / record["length"]
+        return rescaled(record, length, factor, saved["batches_per_step"])

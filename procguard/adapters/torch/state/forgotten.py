@@ -1,0 +1,197 @@
+"""Names the objects that training changes, and that ``Checkpointer`` was not given. This only warns.
+
+The script's variables are searched once, when its first step ends. What is found is compared after 2, 4, 8
+and so on steps, so the cost vanishes in a long job.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from types import FrameType, FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.internals.frames import variables_of
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.data.contents import checksums_of
+from procguard.adapters.torch.state.data.tracker import sample_checksum
+from procguard.adapters.torch.state.graph import getter_of
+from procguard.adapters.torch.state.signatures import is_dense
+from procguard.adapters.torch.state.values import SCALARS
+from procguard.arrays.dtensors import local
+from procguard.system.logs import once_per_console
+
+DEPTH_MAX, ITEMS_MAX, SEARCHED_MAX, TENSORS_MAX = 3, 256, 5_000, 8
+SAVED_MAX, SAVED_ITEMS_MAX = 500_000, 20_000
+_OPAQUE = (type, ModuleType, FrameType, logging.Logger, torch.Tensor)
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+@dataclass
+class _Suspect:
+    name: str
+    get: Callable[[], Any]
+    seed: int | None
+    fingerprint: Any
+    changes_to_ignore: int
+
+
+class ForgottenState:
+    """``given`` has the objects that are saved. Whatever they hold counts as saved too."""
+
+    def __init__(self, model: nn.Module, given: list[Any]) -> None:
+        self._model, self._given = model, given
+        self._steps = 0
+        self._suspects: list[_Suspect] = []
+
+    def step_ended(self, loaders: Iterable[Any] = ()) -> None:
+        self._steps += 1
+        if self._steps.bit_count() == 1:
+            with suppress(Exception):  # an unusual object must not end a healthy job
+                if self._steps == 1:
+                    self._search([*self._given, *loaders])
+                else:
+                    self._compare()
+
+    def _search(self, given: list[Any]) -> None:
+        shapes = {each.shape for each in self._model.parameters() if not nn.parameter.is_lazy(each)}
+        found = list(_stateful_objects({*map(id, given), id(self._model)}, shapes))
+        saved = _held_by(given) if found else set()
+        for name, value in found:
+            tensors = _tensors_of(value)
+            if id(value) not in saved and not (tensors and all(_address(each) in saved for each in tensors)):
+                # An evaluation that seeds its generator leaves it in the same state each time but the first.
+                ignored = int(rng.is_generator(value))
+                name_and_class = f"{name} ({type(value).__name__})"
+                self._suspects.append(
+                    _Suspect(name_and_class, getter_of(value), _seed_of(value), _fingerprint(value), ignored)
+                )
+
+    def _compare(self) -> None:
+        watched, changed = list[_Suspect](), list[_Suspect]()
+        for each in self._suspects:
+            if (value := each.get()) is None or _seed_of(value) != each.seed:
+                continue  # the script derives a generator's state from a seed, such as the step
+            before, each.fingerprint = each.fingerprint, _fingerprint(value)
+            each.changes_to_ignore -= before != each.fingerprint
+            (changed if each.changes_to_ignore < 0 else watched).append(each)
+        self._suspects = watched
+        if changed:
+            _log.warning(
+                "Training changes %s, which Checkpointer was not given. After a restart, that state starts "
+                "over. To save it, pass it in Checkpointer(..., state={...})",
+                ", ".join(each.name for each in changed),
+            )
+
+
+def _script_variables() -> Iterator[tuple[str, Any]]:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if objects.library_of_module(str(frame.f_globals.get("__name__"))) is None:
+            yield from variables_of(frame).items()
+            yield from list(frame.f_globals.items())
+        frame = frame.f_back
+
+
+def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple[str, Any]]:
+    """Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load."""
+    pending = deque((name, each, 0) for name, each in _script_variables() if not name.startswith("__"))
+    while pending and len(seen) < SEARCHED_MAX:
+        name, value, depth = pending.popleft()
+        kind = type(value)
+        if kind in SCALARS or id(value) in seen or issubclass(kind, _OPAQUE):
+            continue
+        seen.add(id(value))
+        items: dict[str, Any] = {}
+        has_state = hasattr(kind, "state_dict")
+        if issubclass(kind, rng.GENERATORS) or (has_state and _is_training_state(value, shapes)):
+            if not issubclass(kind, random.SystemRandom):
+                yield name, value
+        elif kind in (dict, list, tuple) and len(value) <= ITEMS_MAX:
+            pairs = value.items() if kind is dict else enumerate(value)
+            items = {f"{name}[{key!r}]": each for key, each in pairs if type(key) in SCALARS}
+        elif has_state or kind in objects.NAMESPACES or objects.library_of(kind) is None:
+            is_data = hasattr(kind, "__len__") or hasattr(kind, "__iter__")
+            members = {} if is_data else getattr(value, "__dict__", {})
+            items = {f"{name}.{key}": each for key, each in members.items()}
+        if depth < DEPTH_MAX:
+            pending += [(path, each, depth + 1) for path, each in items.items()]
+
+
+def _is_training_state(value: Any, shapes: set[torch.Size]) -> bool:
+    """Meters and metrics have a ``state_dict`` too, but do not affect the weights."""
+    if isinstance(value, (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)):
+        return True
+    if isinstance(value, nn.Module):
+        return bool(_tensors_of(value))
+    members = getattr(value, "__dict__", {}).values()
+    if any(isinstance(each, nn.Module) for each in members):
+        return False  # its members are searched instead
+    is_scheduler = hasattr(type(value), "step") and "optimizer" in getattr(value, "__dict__", ())
+    return is_scheduler or any(each.ndim > 1 and each.shape in shapes for each in _tensors_of(value))
+
+
+def _tensors_of(value: Any) -> list[torch.Tensor]:
+    if isinstance(value, nn.Module):
+        return list(value.parameters())
+    holder = dict(value.state) if isinstance(value, torch.optim.Optimizer) else getattr(value, "__dict__", {})
+    return [each for each in internals.tree_leaves(list(holder.values())) if isinstance(each, torch.Tensor)]
+
+
+def _seed_of(value: Any) -> int | None:
+    return value.initial_seed() if isinstance(value, torch.Generator) else None
+
+
+def _fingerprint(value: Any) -> Any:
+    """This calls no ``state_dict``, which may be a collective or have side effects."""
+    if rng.is_generator(value):
+        return [checksums_of(each) for each in internals.tree_leaves(rng.state_of(value))]
+    tensors = _tensors_of(value)
+    sampled = tensors[:: len(tensors) // TENSORS_MAX + 1] + tensors[-1:]
+    members = {} if isinstance(value, (nn.Module, torch.optim.Optimizer)) else vars(value)
+    numbers = [repr(each) for each in members.values() if type(each) in (int, float)]
+    return numbers, sample_checksum(local(each) for each in sampled if is_dense(each))
+
+
+def _address(tensor: torch.Tensor) -> int:
+    return local(tensor).data_ptr() if is_dense(tensor) else id(tensor)
+
+
+def _held_by(given: Iterable[Any]) -> set[int]:
+    """Return the IDs of all objects that ``given`` may save, and the addresses of their tensors."""
+    pending = [*given, torch.default_generator, *torch.cuda.default_generators, random.random]
+    pending.append(getattr(np.random.rand, "__self__", None))
+    held: set[int] = set()
+    for value in pending:
+        kind = type(value)
+        if kind in SCALARS or id(value) in held:
+            continue
+        held.add(id(value))
+        if len(held) > SAVED_MAX:
+            raise OverflowError("too many objects to tell which ones are saved")
+        if issubclass(kind, torch.Tensor):
+            held.add(_address(value))
+        elif kind is FunctionType:
+            pending += _used_by(value) if objects.library_of_module(str(value.__module__)) is None else ()
+        elif not (issubclass(kind, _OPAQUE) or objects.library_of(kind) == "procguard"):
+            is_data = kind in objects.CONTAINERS and len(value) > SAVED_ITEMS_MAX
+            pending += () if is_data else (*gc.get_referents(value), getattr(kind, "state_dict", None))
+    return held
+
+
+def _used_by(function: FunctionType) -> list[Any]:
+    """A script's ``state_dict`` may read global variables, or those of an enclosing function."""
+    return [*(function.__closure__ or ()), *map(function.__globals__.get, function.__code__.co_names)]

@@ -1,0 +1,71 @@
+"""Notices the updates of a hand-written loop, and saves the gradients that still wait for theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypedDict
+from weakref import WeakKeyDictionary
+
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from procguard.adapters.torch.model.parameter_groups import parameters_of
+
+
+class GradientsRecord(TypedDict):
+    by_optimizer: dict[int, list[Any]]
+
+
+class Updates:
+    """Calls ``on_update`` after each step of an optimizer, or of one inside it, such as that of SAM."""
+
+    record_type = GradientsRecord
+
+    def __init__(self, optimizers: Sequence[Any], on_update: Callable[[], None]) -> None:
+        self.optimizers, self._on_update = optimizers, on_update
+        self._indices = WeakKeyDictionary[Any, list[int]]()
+        self._stepped: set[int] = set()
+        self._is_between_epochs = False
+        self._hook = register_optimizer_step_post_hook(self._after_step)
+
+    def begin_batch(self) -> None:
+        self._stepped.clear()
+        self._is_between_epochs = False
+
+    def end_epoch(self) -> None:
+        self._is_between_epochs = True
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def _after_step(self, optimizer: Any, *_: Any) -> None:
+        if optimizer not in self._indices:
+            trained = set(map(id, parameters_of(optimizer)))
+            self._indices[optimizer] = [
+                index
+                for index, each in enumerate(self.optimizers)
+                if not trained.isdisjoint(map(id, parameters_of(each)))
+            ]
+        if indices := self._indices[optimizer]:
+            self._stepped.update(indices)
+            self._on_update()
+
+    def save(self) -> GradientsRecord:
+        """One optimizer may accumulate over more batches than another, and an epoch may leave a remainder."""
+        if not (self._stepped or self._is_between_epochs):  # a resume repeats the batches of this step
+            return GradientsRecord(by_optimizer={})
+        waiting = [index for index in range(len(self.optimizers)) if index not in self._stepped]
+        gradients = {
+            index: [each.grad for each in parameters_of(self.optimizers[index])] for index in waiting
+        }
+        return GradientsRecord(by_optimizer=gradients)
+
+    def layout(self) -> GradientsRecord:
+        tensors = ([each.detach() for each in parameters_of(one)] for one in self.optimizers)
+        return GradientsRecord(by_optimizer=dict(enumerate(tensors)))
+
+    def load(self, record: GradientsRecord) -> list[str]:
+        for index, optimizer in enumerate(self.optimizers):
+            gradients = record["by_optimizer"].get(index, ())
+            for parameter, saved in zip(parameters_of(optimizer), gradients, strict=False):
+                parameter.grad = None if saved is None else saved.to(parameter.device, parameter.dtype)
+        return []

@@ -1,0 +1,110 @@
+"""Plain values in ``Checkpointer(state=...)``. They are restored in place, because the script holds them."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.graph import ObjectGraph
+from procguard.adapters.torch.state.object_values import ObjectDecoder, ObjectEncoder
+from procguard.adapters.torch.state.values import item_of
+from procguard.system.logs import once_per_console
+
+_MUTABLE = (dict, list, set, deque)
+_NAMES_KEY = "__procguard_initial_names__"
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+def has_state_dict(value: Any) -> bool:
+    owner = type(value) if isinstance(value, dict) else value  # a dictionary may offer its keys as attributes
+    return hasattr(owner, "state_dict") and hasattr(owner, "load_state_dict")
+
+
+def is_plain(value: Any) -> bool:
+    is_supported = isinstance(value, _MUTABLE) or _is_namespace(value) or rng.is_generator(value)
+    return is_supported and not has_state_dict(value)
+
+
+def generators_in(values: Iterable[Any]) -> list[Any]:
+    found = []
+    for value in filter(is_plain, values):
+        content = _content_of(value)
+        items = content.values() if isinstance(content, dict) else [content]
+        found += filter(rng.is_generator, items)
+    return found
+
+
+class Variables:
+    """``others`` are saved elsewhere, so a value that refers to one of them keeps only the reference."""
+
+    def __init__(self, name: str, value: Any, others: Sequence[Any]) -> None:
+        self._name, self._content = f"state[{name!r}]", _content_of(value)
+        self._graph = ObjectGraph({}, excluded=[each for each in others if not is_plain(each)])
+        keys = self._content if isinstance(self._content, dict) else ()
+        self._initial_names = [key for key in keys if isinstance(key, str)]
+        self._has_warned = False
+
+    def save(self) -> dict[str, Any]:
+        content = dict(self._content) if isinstance(self._content, dict) else self._content
+        return {"content": ObjectEncoder(self._graph).encode(content), _NAMES_KEY: self._initial_names}
+
+    def load(self, record: Any) -> None:
+        if not (isinstance(record, dict) and _NAMES_KEY in record):  # an earlier script's ``state_dict()``
+            record = {"content": record, _NAMES_KEY: []}
+        live, decoder = self._content, ObjectDecoder(self._graph)
+        saved = decoder.declared(self._name, record["content"], live)
+        if isinstance(live, dict) and isinstance(saved, dict):
+            added_by_edit = set(self._initial_names) - set(record[_NAMES_KEY])
+            saved |= {key: live[key] for key in live if key in added_by_edit and key not in saved}
+        if _merged(live, saved, keeps_missing=bool(decoder.lost)) is not live:
+            decoder.lost.append(self._name)
+        if decoder.lost and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "These values cannot be restored: %s. If training depends on them, keep them in an object "
+                "that has state_dict() and load_state_dict()",
+                ", ".join(decoder.lost),
+            )
+
+
+def _is_namespace(value: Any) -> bool:
+    is_record = dataclasses.is_dataclass(type(value)) and hasattr(value, "__dict__")
+    return is_record or isinstance(value, objects.NAMESPACES)
+
+
+def _content_of(value: Any) -> Any:
+    return vars(value) if _is_namespace(value) else value
+
+
+def _merged(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
+    """Return ``live`` with the contents of ``saved`` if that is safe, and otherwise ``saved``."""
+    if live is saved:
+        return live
+    if rng.is_generator(saved):
+        return rng.restored(rng.state_of(saved), live)
+    if isinstance(live, torch.Tensor) and isinstance(saved, torch.Tensor):
+        # An optimizer holds a trained tensor. Any other may be a view of the data or of the weights.
+        if not (live.requires_grad and live.is_leaf and live.shape == saved.shape):
+            return saved
+        live.detach().copy_(saved.detach())
+        return live
+    if isinstance(live, dict) and isinstance(saved, dict):
+        items = {
+            key: _merged(live.get(key), each, keeps_missing=keeps_missing) for key, each in saved.items()
+        }
+        return objects.refilled(live, {**live, **items} if keeps_missing else items)
+    if type(live) is type(saved) and type(live) in (list, tuple):
+        # The items of a new list are often one and the same container, so those are replaced.
+        saved = type(saved)(
+            each if isinstance(each, _MUTABLE) else _merged(item_of(live, index), each, keeps_missing=False)
+            for index, each in enumerate(saved)
+        )
+    return objects.refilled(live, saved) if type(live) is type(saved) and type(live) in _MUTABLE else saved

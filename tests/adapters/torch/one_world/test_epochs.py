@@ -1,0 +1,194 @@
+"""``Checkpointer(loader=...)`` gives each kind of loop the result that it has without ProcGuard."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from itertools import pairwise
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch import Checkpointer
+from procguard.errors import UsageError
+from tests.adapters.torch.one_world import loops
+from tests.adapters.torch.one_world.loops import Loop
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+EPOCHS = 2
+KINDS = [
+    *(pytest.param(each, marks=[] if each is loops.EpochHooks else pytest.mark.slow) for each in loops.LOOPS),
+    *(pytest.param(each, marks=pytest.mark.integration) for each in loops.LIBRARY_LOOPS),
+]
+
+
+class Crash(Exception):
+    pass
+
+
+def plain_result(kind, epochs=EPOCHS):
+    loop = kind(lambda place: None)
+    loop.run(range(epochs))
+    return loop.result()
+
+
+def saved(kind, directory, reach=lambda place: None, **options):
+    loop = kind(reach)
+    loaders = [each for each in (loop.loader, *loop.others) if each is not None]
+    loop.saver = Checkpointer(directory, loop.model, loop.optimizer, loop.state, loader=loaders, **options)
+    return loop
+
+
+def finish(kind, directory, epochs=EPOCHS):
+    loop = saved(kind, directory)
+    loop.run(loop.saver.epochs(epochs))
+    return loop.result()
+
+
+def alarms(caplog):
+    warnings = [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+    return [each for each in warnings if not each.startswith(("Resum", "The job in")) or ", but" in each]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(kind, tmp_path, caplog):
+    assert finish(kind, tmp_path) == plain_result(kind)
+    assert finish(kind, tmp_path, EPOCHS + 1) == plain_result(kind, EPOCHS + 1)
+    assert not alarms(caplog)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, caplog):
+    places, resumed_steps, result = set(), [], None
+
+    def crash_once(place):
+        if place not in places:
+            places.add(place)
+            raise Crash
+
+    while result is None:
+        loop = saved(kind, tmp_path, crash_once, checkpoint_every=1)
+        resumed_steps.append(loop.saver.step)
+        with suppress(Crash), loop.saver:
+            loop.run(loop.saver.epochs(EPOCHS))
+            result = loop.result()
+    assert result == plain_result(kind)
+    assert all(0 <= after - before <= 2 for before, after in pairwise([*resumed_steps, loop.saver.step]))
+    assert not alarms(caplog)
+
+
+def test_a_stop_during_validation_repeats_no_batch(tmp_path):
+    places = []
+    first = saved(Loop, tmp_path, lambda place: place == ("bottom", 0) and first.saver.request_stop())
+    with pytest.raises(SystemExit, match="143"):
+        first.run(first.saver.epochs(EPOCHS))
+    second = saved(Loop, tmp_path, places.append)
+    second.run(second.saver.epochs(EPOCHS))
+    assert places[:2] == [("top", 1), ("batch", 5)]
+    assert second.result() == plain_result(Loop)
+
+
+def leave_after_an_epoch(loop):
+    for epoch in loop.saver.epochs(EPOCHS):
+        loop.run([epoch])
+        break
+
+
+def leave_after_a_step(loop):
+    for epoch in loop.saver.epochs(EPOCHS):
+        for index, batch in enumerate(loop.loader):
+            loop.train_batch(epoch, index, batch)
+            if loop.saver.step == 3:
+                return
+
+
+def leave_before_a_step(loop):
+    for epoch in (each for each in loop.saver.epochs(EPOCHS)):
+        for index, batch in enumerate(loop.loader):
+            if loop.saver.step == 3:
+                return
+            loop.train_batch(epoch, index, batch)
+
+
+@pytest.mark.parametrize(
+    ("leave", "step"), [(leave_after_an_epoch, 5), (leave_after_a_step, 3), (leave_before_a_step, 3)]
+)
+def test_leaving_the_loop_early_saves_without_close(leave, step, tmp_path):
+    leave(loop := saved(Loop, tmp_path))
+    assert loop.saver.status().checkpoint_step == step
+    assert finish(Loop, tmp_path) == plain_result(Loop)
+
+
+def test_an_error_in_the_loop_is_not_taken_for_a_break(tmp_path):
+    loop = saved(Loop, tmp_path)
+    with pytest.raises(Crash), loop.saver:
+        for epoch in loop.saver.epochs(EPOCHS):
+            loop.train(epoch)
+            raise Crash
+    assert finish(Loop, tmp_path) == plain_result(Loop)
+
+
+def test_a_restart_after_early_stopping_trains_no_further(tmp_path, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_LAUNCH_DIRECTORY", str(tmp_path))
+    leave_after_an_epoch(saved(Loop, tmp_path / "run"))
+    monkeypatch.setattr(os, "getpid", os.getppid)
+    assert finish(Loop, tmp_path / "run") == plain_result(Loop, 1)
+
+
+def test_a_hyperparameter_that_is_assigned_before_the_loop_stays_in_force(tmp_path):
+    leave_after_a_step(saved(Loop, tmp_path))
+    loop = saved(Loop, tmp_path)
+    loop.optimizer.param_groups[0]["lr"], loop.scheduler.gamma = 0.001, 0.25
+    loop.run(loop.saver.epochs(1))
+    assert loop.scheduler.get_last_lr() == [0.00025]
+
+
+def test_another_batch_size_continues_at_the_same_sample(tmp_path):
+    seen = []
+    for size, last_step in ((2, 2), (4, None)):
+        loader = DataLoader(range(12), size)
+        saver = Checkpointer(tmp_path, state={"seen": seen}, loader=loader)
+        for epoch in saver.epochs(1, 2):
+            for index, batch in enumerate(loader, saver.first_batch):
+                seen.append((epoch, index, batch[0].item()))
+                saver.end_step()
+                if saver.step == last_step:
+                    saver.close()
+                    break
+    assert seen == [(1, 0, 0), (1, 1, 2), (1, 1, 4), (1, 2, 8)]
+
+
+def test_a_loop_over_another_loader_is_saved_between_epochs_with_a_warning(tmp_path, caplog):
+    class Unfollowed(Loop):
+        def batches(self):
+            return loops.shuffled()
+
+    loop = saved(Unfollowed, tmp_path)
+    loop.saver.request_stop()
+    with pytest.raises(SystemExit, match="143"):
+        loop.run(loop.saver.epochs(EPOCHS))
+    assert "follow()" in caplog.text
+    assert finish(Unfollowed, tmp_path) == plain_result(Unfollowed)
+
+
+def test_misuse_is_rejected(tmp_path):
+    model = torch.nn.Linear(1, 1)
+    for loader in (iter([]), [[1, 2]], [torch.ones(2)], 3):
+        with pytest.raises(UsageError, match="loader"):
+            Checkpointer(tmp_path, model, loader=loader)
+    with Checkpointer(tmp_path, model) as saver:
+        saver.end_step()
+        with pytest.raises(UsageError, match="loader="):
+            saver.epochs(1)
+    with pytest.raises(UsageError, match="without loader="):
+        Checkpointer(tmp_path, model, loader=[])
+    loop = saved(Loop, tmp_path / "other")
+    with pytest.raises(UsageError, match=r"1\.5"):
+        loop.saver.epochs(1.5)
+    with pytest.raises(UsageError, match="epochs"), loop.saver:
+        loop.run(range(1))
