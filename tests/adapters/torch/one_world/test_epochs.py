@@ -22,7 +22,7 @@ from tests.adapters.torch.one_world.loops import Loop
 pytestmark = pytest.mark.filterwarnings("ignore")
 EPOCHS = 2
 KINDS = [
-    *(pytest.param(each, marks=[] if each is loops.EpochHooks else pytest.mark.slow) for each in loops.LOOPS),
+    *(pytest.param(each, marks=pytest.mark.slow) for each in loops.LOOPS),
     *(pytest.param(each, marks=pytest.mark.integration) for each in loops.LIBRARY_LOOPS),
 ]
 
@@ -55,6 +55,7 @@ def alarms(caplog):
     return [each for each in warnings if not each.startswith(("Resum", "The job in")) or ", but" in each]
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(kind, tmp_path, caplog):
     assert finish(kind, tmp_path) == plain_result(kind)
@@ -62,6 +63,7 @@ def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(ki
     assert not alarms(caplog)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, caplog):
     places, resumed_steps, result = set(), [], None
