@@ -67,9 +67,8 @@ class EpochLoop:
         self._model, self._engine, self._generators = model, engine, generators_in(objects)
         schedulers = [inner_scheduler(each) for each in objects]
         self._schedulers = [each for each in schedulers if isinstance(each, LRScheduler)]
-        self._rank, self._ranks = (
-            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
-        )
+        self._rank: int = dist.get_rank() if dist.is_initialized() else 0
+        self._ranks: int = dist.get_world_size() if dist.is_initialized() else 1
         self.loaders = ScriptLoaders(self, self._ranks, self._generators, report_progress)
         declared = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
         self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
@@ -255,7 +254,7 @@ class EpochLoop:
 
     def _hyperparameters(self) -> list[dict[str, Any]]:
         groups = [group for each in self._updates.optimizers for group in each.param_groups]
-        return [*map(vars, self._schedulers), *groups]
+        return [vars(each) for each in self._schedulers] + groups
 
     def _was_left_in_this_launch(self) -> bool:
         """After early stopping, a restart must not train again. A new launch continues. Collective."""
@@ -271,7 +270,7 @@ class EpochLoop:
         """Save a loop that the script has left early."""
         if self._is_closed:
             return
-        self._left_by = LAUNCH_DIRECTORY.read(os.environ) or "", os.getpid()
+        self._left_by = os.environ.get(LAUNCH_DIRECTORY.name, ""), os.getpid()
         if self.loaders.saved is None and not self.loaders.leave_pass():
             self._end_epoch(is_complete=self.step > self._steps_before_epoch)
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit

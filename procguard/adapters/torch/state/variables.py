@@ -34,7 +34,7 @@ def is_plain(value: Any) -> bool:
 
 
 def generators_in(values: Iterable[Any]) -> list[Any]:
-    found = []
+    found: list[Any] = []
     for value in filter(is_plain, values):
         content = _content_of(value)
         items = content.values() if isinstance(content, dict) else [content]
