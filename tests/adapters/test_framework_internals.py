@@ -129,8 +129,12 @@ def test_private_and_wrapped_names_of_the_one_world_front_end_exist_in_the_insta
     if package != "transformers":  # a logged metric inherits from this class
         files = [*files, Path(import_module("torchmetrics.metric").__file__)]
     upstream = {name for file in files for name in re.findall(r"(?:def |\.)(\w+)", file.read_text("utf-8"))}
-    module = import_module(f"procguard.adapters.torch.one_world.{package.removeprefix('pytorch_')}")
-    tree = ast.parse(inspect.getsource(module))
+    directory = Path(import_module("procguard.adapters.torch.one_world").__file__).parent
+    own = sorted(directory.glob(f"{package.removeprefix('pytorch_')}*.py"))
+    tree = ast.parse("".join(each.read_text("utf-8") for each in own).replace("super().", "self."))
     wrapped = {name for _, name, _ in wrapped_functions(ast.walk(tree))}
     used = {*private_names(tree, inherited=()), *wrapped} - OPTIONAL.keys() - {"skip_first_batches"}
     assert len(wrapped) > 8 and used - upstream == set()
+    tables = [each for each in ast.walk(tree) if isinstance(each, (ast.Assign, ast.AnnAssign))]
+    required = " ".join(text for text in map(ast.unparse, tables) if re.match(r"\w*HOOKS\b", text))
+    assert wrapped & used <= set(re.findall(r"\w+", required)), "a version that lacks one must be rejected"

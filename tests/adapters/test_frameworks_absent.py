@@ -32,6 +32,7 @@ def test_importing_an_adapter_without_its_framework_fails_with_an_install_hint(
         ("lightning", "3.0.0", "Lightning >=2.6,<3"),
         ("accelerate", "1.2.1", "Accelerate >=1.3,<2"),
         ("transformers", "4.57.1", "Transformers 5"),
+        ("transformers", "5.2.0", "5.3 or later of Transformers 5"),
         ("transformers", "6.0.0.dev0", "Transformers 5"),
     ],
 )

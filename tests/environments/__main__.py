@@ -1,10 +1,11 @@
 """Installs the built wheel in environments that differ from a developer's, and runs training jobs there.
 
-``oldest`` is Python 3.10 with every dependency at its lower bound, and ``newest`` is the newest Python with
-the core alone. Both use conda-forge's builds, and a user who cannot write to the installation runs the jobs.
+``oldest`` is Python 3.10 with every dependency at its lower bound for jobs with replicas. ``one-world`` has
+the still older frameworks that work without replicas. ``newest`` is the newest Python with the core alone.
+All use conda-forge's builds, and a user who cannot write to the installation runs the jobs.
 Other arguments go to pytest. This module needs only the standard library.
 
-Without ``micromamba``, both environments use the current Python, unless ``CI`` is set, which makes that an
+Without ``micromamba``, all environments use the current Python, unless ``CI`` is set, which makes that an
 error. To select tests, run ``python -m tests.environments --only oldest -k lightning``. torchft needs a newer
 PyTorch, so ``make test-all`` tests its lower bound.
 """
@@ -25,18 +26,30 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parent.parent.parent
 TEST_TOOLS = ["pytest", "pytest-xdist", "hypothesis", "msgpack"]
-CONDA_PYTHON = {"oldest": "python=3.10", "newest": "python"}
-EXTRAS = {"oldest": ["demo", "web", "torch", "lightning", "transformers", "accelerate"], "newest": ["demo"]}
+CONDA_PYTHON = {"oldest": "python=3.10", "one-world": "python=3.10", "newest": "python"}
+EXTRAS = {
+    "oldest": ["demo", "web", "torch", "lightning", "transformers", "accelerate"],
+    "one-world": ["torch", "lightning", "transformers"],
+    "newest": ["demo"],
+}
+PINS = {"oldest": [], "one-world": ["--without-replicas"]}
+"""The options of ``.ci/oldest.py``, for the environments that are pinned."""
 TESTS = {
     "oldest": [
         "tests/environments/training.py",
         "tests/environments/core.py",
         "tests/adapters/torch/test_internals.py",
     ],
+    "one-world": [
+        "tests/environments/one_world.py",
+        "tests/adapters/torch/one_world/test_edits.py",
+        "tests/adapters/torch/one_world/test_manager.py",
+    ],
     "newest": ["tests/environments/core.py", "tests/wire", "tests/config"],
 }
 IMPORTS = {
     "oldest": "torch._dynamo, procguard.adapters.lightning, procguard.adapters.transformers",
+    "one-world": "torch._dynamo, lightning, pytorch_lightning, transformers.trainer",
     "newest": "procguard",
 }
 """Compiled before the tests, whose processes would otherwise all do that concurrently."""
@@ -74,22 +87,24 @@ def create_python(prefix):
 
 def install(directory, names):
     """Create ``clone`` and the named environments in ``directory``."""
-    tools, source, pins = directory / "tools", directory / "source", directory / "pins.txt"
+    tools, source = directory / "tools", directory / "source"
+    pins = {name: directory / f"pins-{name}.txt" for name in PINS}
     copy_repository(directory / "clone")
     shutil.copytree(directory / "clone", source)
     run(sys.executable, "-m", "venv", tools)
     run(tools / "bin/pip", "install", "--quiet", "--disable-pip-version-check", "uv", "tomli")
-    with pins.open("w") as file:
-        run(tools / "bin/python", ".ci/oldest.py", *EXTRAS["oldest"], cwd=source, stdout=file)
+    for name, path in pins.items():
+        with path.open("w") as file:
+            run(tools / "bin/python", ".ci/oldest.py", *PINS[name], *EXTRAS[name], cwd=source, stdout=file)
     uv = tools / "bin/uv", "--quiet"
-    run(*uv, "build", "--wheel", "--python", tools, "--build-constraint", pins, source)
+    run(*uv, "build", "--wheel", "--python", tools, "--build-constraint", pins["oldest"], source)
     (wheel,) = source.glob("dist/*.whl")
 
     with ThreadPoolExecutor() as pool:
         installations = []
         for name in names:
             create_python(directory / name)
-            bounds = ["--constraint", pins] if name == "oldest" else []
+            bounds = ["--constraint", pins[name]] if name in pins else []
             packages = f"{wheel}[{','.join(EXTRAS[name])}]", *TEST_TOOLS
             python = directory / name / "bin/python"
             installations.append(

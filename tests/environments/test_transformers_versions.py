@@ -89,3 +89,15 @@ def test_a_wrapped_method_that_is_gone_or_called_differently_is_reported(old, ne
     found = problems(Adapter([WRAPPING]), {"a": release(UPSTREAM), "b": release(UPSTREAM.replace(old, new))})
     (problem,) = found["b"]
     assert found["a"] == [] and "_run" in problem
+
+
+def test_a_local_variable_that_the_loop_lacks_is_reported():
+    loop = "class Trainer:\n    def _inner_training_loop(self, path):\n        step = -1"
+    adapter = Adapter(['variables["step"] = variables["path"]'])
+    found = problems(adapter, {"a": release(loop), "b": release(loop.replace("step", "index"))})
+    assert found == {"a": [], "b": ["the loop has no variable step"]}
+
+
+def test_the_extra_accepts_releases_that_the_adapter_for_replicas_does_not():
+    for version in ("4.51.0", "5.2.0", "6.0.0"):
+        assert version in declared_range() and version not in declared_range("replicas")

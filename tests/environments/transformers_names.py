@@ -86,7 +86,11 @@ def wrapped_functions(nodes):
 def problems(adapter: Adapter, releases: Mapping[str, Release]) -> dict[str, list[str]]:
     """Return, for each version, what the adapter needs and does not find there."""
     found = {
-        version: [*_import_problems(adapter, each), *_call_problems(adapter, each)]
+        version: [
+            *_import_problems(adapter, each),
+            *_call_problems(adapter, each),
+            *_variable_problems(adapter, each),
+        ]
         for version, each in releases.items()
     }
     for holder, (_, class_name) in CLASSES.items():
@@ -133,6 +137,19 @@ def _call_problems(adapter: Adapter, release: Release) -> Iterator[str]:
                 _accepts(method, call) and _keywords_read(method) <= {each.arg for each in call.keywords}
             ):
                 yield f"the override does not accept {ast.unparse(call)}"
+
+
+def _variable_problems(adapter: Adapter, release: Release) -> Iterator[str]:
+    """Check each ``variables["name"]`` against the local variables of the Trainer's loop."""
+    lookups = [node for node in adapter.nodes if isinstance(node, ast.Subscript)]
+    keys = [each.slice for each in lookups if _last_name(each.value) in ("variables", "_variables")]
+    missing = {each.value for each in keys if isinstance(each, ast.Constant)}
+    trainer = release.definition(*CLASSES["trainer"])
+    for method in _methods(trainer) if trainer else ():
+        if method.name == "_inner_training_loop":
+            missing -= _bound_names(method.body) | {each.arg for each in method.args.args}
+    for name in sorted(missing):
+        yield f"the loop has no variable {name}"
 
 
 def _accepts(function, call):

@@ -27,18 +27,25 @@ DOWNLOADS_MAX = 4
 PIP_TIMEOUT_S = 300
 
 
-def adapters() -> dict[str, Adapter]:
+def adapters() -> dict[str, tuple[Adapter, SpecifierSet]]:
+    """Return each adapter, and the releases that it must fit."""
     package = REPOSITORY / "procguard/adapters"
+    one_world = package / "torch/one_world"
+    shared = [one_world / name for name in ("transformers.py", "transformers_loop.py")]
     files = {
-        "replicas": sorted((package / "transformers").rglob("*.py")),
-        "one world": [package / "torch/one_world/transformers.py"],
+        "replicas": (sorted((package / "transformers").rglob("*.py")), declared_range("replicas")),
+        "one world, single function": ([*shared, one_world / "transformers_single.py"], SpecifierSet("<5.3")),
+        "one world, split loop": ([*shared, one_world / "transformers_split.py"], SpecifierSet(">=5.3")),
     }
-    return {mode: Adapter(each.read_text(encoding="utf-8") for each in own) for mode, own in files.items()}
+    return {
+        mode: (Adapter(each.read_text(encoding="utf-8") for each in own), versions)
+        for mode, (own, versions) in files.items()
+    }
 
 
-def declared_range() -> SpecifierSet:
+def declared_range(group: str = "transformers") -> SpecifierSet:
     project = (REPOSITORY / "pyproject.toml").read_text(encoding="utf-8")
-    (specifiers,) = set(re.findall(r'"transformers([<>=][^"]+)"', project))
+    (specifiers,) = re.findall(rf'^{group} = .*"transformers([<>=][^"]+)"', project, re.MULTILINE)
     return SpecifierSet(specifiers)
 
 
@@ -86,7 +93,10 @@ def main() -> int:
             version: Release(partial(read_module, stack.enter_context(zipfile.ZipFile(path))))
             for version, path in zip(versions, paths, strict=True)
         }
-        found = {mode: problems(adapter, releases) for mode, adapter in adapters().items()}
+        found = {
+            mode: problems(adapter, {version: releases[version] for version in own.filter(versions)})
+            for mode, (adapter, own) in adapters().items()
+        }
     for mode, by_version in found.items():
         for version, lines in by_version.items():
             print(f"Transformers {version}, {mode}: {'; '.join(lines) or 'ok'}")

@@ -14,11 +14,12 @@ with explain_missing(
     import accelerate  # noqa: F401 - fail at import time, not later in Trainer.__init__
     import transformers
 
-if transformers.__version__.split(".")[0] != "5":
+if not (5, 3) <= tuple(int(part) for part in transformers.__version__.split(".")[:2]) < (6, 0):
     # The adapter overrides Trainer methods that are not part of the stable API of Transformers.
     raise ImportError(
-        f"procguard.adapters.transformers requires Transformers 5, but {transformers.__version__} is "
-        "installed. Run: pip install 'procguard[transformers]'"
+        "procguard.adapters.transformers requires release 5.3 or later of Transformers 5, but "
+        f"{transformers.__version__} is installed. Run: pip install 'procguard[transformers]' "
+        "'transformers>=5.3,<6'. Without replicas, --auto-prepare supports Transformers from 4.51"
     )
 
 from procguard.adapters.transformers.trainer import ProcGuardTrainer

@@ -25,6 +25,7 @@ from torch.nn.utils import prune  # noqa: E402
 
 from procguard.adapters.torch import internals  # noqa: E402
 from procguard.adapters.torch.internals import ddp, loaders  # noqa: E402
+from procguard.adapters.torch.internals.local_variables import LocalVariables  # noqa: E402
 
 PACKAGE = Path(internals.__file__).parents[1]
 
@@ -60,8 +61,10 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert {"gc", "_getframe", "_version", "_pytree", "_schedulers"} <= found.pop("internals/__init__.py")
     assert "_rebuild_buckets" in found.pop("internals/ddp.py")
     assert "_get_iterator" in found.pop("internals/loaders.py")
+    assert "_getframe" in found.pop("internals/local_variables.py")
     # These hold the private names of their frameworks, which test_framework_internals checks.
-    del found["one_world/lightning.py"], found["one_world/transformers.py"]
+    front_ends = "one_world/lightning", "one_world/transformers"
+    found = {name: names for name, names in found.items() if not name.startswith(front_ends)}
     assert {name: names for name, names in found.items() if names} == {}
 
 
@@ -121,6 +124,19 @@ def test_dynamo_splits_the_graph_of_a_module_that_poses_as_ddp():
         torch.ones(512)
     )
     assert len(graphs) == 2
+
+
+def test_a_callee_assigns_the_local_variables_of_a_running_function():
+    def hook():
+        assert LocalVariables.of_caller(["position", "no_such_variable"]) is None
+        LocalVariables.of_caller(["position", "other"])["position"] += 5
+
+    def loop():
+        position, other = 1, 2
+        hook()
+        return position, other
+
+    assert loop() == (6, 2)
 
 
 def test_in_place_copies_increment_the_version():

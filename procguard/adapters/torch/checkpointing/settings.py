@@ -25,7 +25,16 @@ SETTINGS_KEY = "settings"
 TORCH_SEED, DATA_SEED = "the seed of PyTorch", "the seed of the sample order"
 RANDOM_SEEDS_FROM = 2**32
 """Without ``torch.manual_seed``, each process has a random 64-bit seed, which is not a setting."""
-_NOT_SETTINGS = ("self", "optimizer", "last_epoch", "verbose", "params", "param_names", "initial_lr")
+_NOT_SETTINGS = (
+    "self",
+    "optimizer",
+    "last_epoch",
+    "last_batch_iteration",
+    "verbose",
+    "params",
+    "param_names",
+    "initial_lr",
+)
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -75,25 +84,32 @@ class ScriptSettings:
     def report(self) -> None:
         """Log the edits, once. Call when the script's setup has had the chance to apply them."""
         saved, self._saved = self._saved, {}
-        if not (edited := [name for name, value in self._own.items() if saved.get(name, value) != value]):
+        if not (edited := [name for name in self._own if name in saved and self._differs(name, saved[name])]):
             return
         live = {name: text for read in self._readers.values() for name, text in _as_text(read()).items()}
         self._overridden = {name: saved[name] for name in edited if live.get(name) != self._own[name]}
         self._encoded = None
+        if self._logs:
+            applied = [name for name in edited if name not in self._overridden]
+            self._log_edits(saved, applied, list(self._overridden))
 
+    def _differs(self, name: str, saved: str) -> bool:
+        return saved != self._own[name]
+
+    def _log_edits(self, saved: Mapping[str, str], applied: list[str], overridden: list[str]) -> None:
         def describe(names: Any) -> str:
             return "; ".join(f"{name} was {saved[name]} and is now {self._own[name]}" for name in names)
 
-        if self._logs and (applied := [name for name in edited if name not in self._overridden]):
+        if applied:
             _log.warning("The script has changed, and continues with its new values: %s", describe(applied))
-        if self._logs and self._overridden:
+        if overridden:
             _log.warning(
                 "The script has changed, but the checkpoint overrides its new values: %s. To apply them, "
                 "assign them to optimizer.param_groups or the scheduler's attributes after prepare() or "
                 "Checkpointer(). With a scheduler, a new lr also goes into each group's initial_lr and "
                 "scheduler.base_lrs. To start over with them, as a new seed requires, choose another "
                 "checkpoint directory",
-                describe(self._overridden),
+                describe(overridden),
             )
 
 
@@ -115,7 +131,7 @@ def _optimizer_settings(name: str, optimizer: Any) -> dict[str, Any]:
     return found
 
 
-def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
+def scheduler_arguments(scheduler: Any) -> dict[str, Any]:
     """Return the attributes that are named like constructor arguments. The others hold its progress."""
     arguments = set[str]()
     for kind in type(scheduler).__mro__[:-1]:
@@ -123,11 +139,15 @@ def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
             arguments.update(inspect.signature(vars(kind).get("__init__", object)).parameters)
     arguments.difference_update(_NOT_SETTINGS)
     attributes = getattr(scheduler, "__dict__", {})
-    values = {
+    return {
         key: value
         for key, value in attributes.items()
         if key in internals.SCHEDULE_ATTRS or key in arguments or key.removesuffix("s") in arguments
     }
+
+
+def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
+    attributes, values = getattr(scheduler, "__dict__", {}), scheduler_arguments(scheduler)
     for function in attributes.get("lr_lambdas", ()):  # as in the schedules of Transformers
         values |= function.keywords if isinstance(function, partial) else {}
     found = {f"{key} of {name}": value for key, value in values.items()}
@@ -143,6 +163,11 @@ def _as_text(values: Mapping[str, Any]) -> dict[str, str]:
         with suppress(TypeError, RecursionError):
             found[name] = str(_plain(value))
     return found
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a value consists only of scalars and containers."""
+    return bool(_as_text({"value": value}))
 
 
 def _plain(value: Any) -> Any:

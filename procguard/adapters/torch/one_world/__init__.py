@@ -5,7 +5,10 @@ Each front end describes its job with a ``JobState``, and tells a ``Session`` wh
 - ``checkpointer``: for a script's own loop.
 - ``transformers``, ``lightning``: for ``--auto-prepare``. They wrap functions of the framework's loop, to
   take a snapshot just before it fetches the first batch of a step, and to return it there after a restart.
-  Each holds all private names of its framework that this package uses, and neither imports its framework.
-- ``trainer_session``, ``manager``: what those two share.
-- ``lightning_hooks``, ``lightning_ranks``: Lightning's checkpoint hooks, and its choice of devices.
+  The modules named after a framework hold all of its private names, and none imports its framework.
+- ``trainer_session``, ``manager``, ``versions``, ``edits``: what those two share.
+- ``transformers_loop``: the wrappers for all versions. ``transformers_single`` completes them up to
+  Transformers 5.2, and ``transformers_split`` from 5.3.
+- ``lightning_hooks``, ``lightning_ranks``, ``lightning_settings``, ``lightning_versions``: Lightning's
+  checkpoint hooks, its choice of devices, the script's settings, and what a version must have.
 """

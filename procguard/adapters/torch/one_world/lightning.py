@@ -12,8 +12,11 @@ from typing import Any, TypedDict
 import torch
 
 from procguard.adapters.auto.mode import Training
+from procguard.adapters.torch.one_world.edits.fingerprints import note_seed
 from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
 from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
+from procguard.adapters.torch.one_world.lightning_settings import LightningSettings
+from procguard.adapters.torch.one_world.lightning_versions import FETCHER_HOOKS, HOOKS, require_hooks
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
 from procguard.adapters.torch.one_world.trainer_session import (
     TrainerSession,
@@ -49,14 +52,18 @@ def follow(run: Method, trainer: Any, training: Training | None, *args: Any, **k
     manager = OneWorldManager(lambda: trainer.global_step, has_checkpoints=training is not None)
     with offering(manager, trainer.strategy), ExitStack() as patches:
         if training is not None:
+            require_hooks(trainer, HOOKS)
             _Loop(trainer, training, manager, patches)
         return run(trainer, *args, **kwargs)
 
 
 def initialize(original: Method, trainer: Any, *args: Any, **arguments: Any) -> None:
     """Call ``Trainer.__init__``, and keep the arguments that choose its devices for ``use_all_ranks``."""
+    note_seed()
     arguments |= arguments_for_all_ranks(arguments, is_fitting=False)
     original(trainer, *args, **arguments)
+    if missing := [name for name in ("_accelerator_connector", "_run") if not hasattr(trainer, name)]:
+        require_hooks(trainer, missing)
     connector = trainer._accelerator_connector
     names = inspect.signature(type(connector)).parameters
     connector.procguard_arguments = {name: arguments[name] for name in names if name in arguments}
@@ -106,6 +113,7 @@ class _Loop:
         self._skipped = self._total_batches = 0
         self._sums: dict[str, Any] = {}
         """The saved sums of ``self.log(on_epoch=True)``, until the module logs each name again."""
+        self._settings = LightningSettings(trainer, patches)
         wrap(patches, self._fit, "setup_data", self._setup_data)
         wrap(patches, trainer, "_run_stage", self._run_stage)
 
@@ -116,6 +124,7 @@ class _Loop:
         wrap(patches, self._fit, "on_advance_start", self._begin_epoch)
         wrap(patches, self._epochs, "on_run_start", self._begin_batches)
         wrap(patches, self._epochs, "advance", self._advance)
+        wrap(patches, self._trainer._logger_connector, "on_batch_start", self._begin_batch)
         wrap(patches, self._epochs._results, "update_metrics", torch.compiler.disable(self._update_metrics))
         wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
         wrap(patches, self._epochs.val_loop, "_evaluation_step", with_progress)
@@ -149,6 +158,7 @@ class _Loop:
     def _begin_training(self, original: Method) -> None:
         original()
         trainer = self._trainer
+        require_hooks(trainer, FETCHER_HOOKS)
         objects = ScriptObjects(
             self._roots,
             excluded=[*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers],
@@ -164,6 +174,8 @@ class _Loop:
             trainer.optimizers,
             objects=objects,
             parts={LOOP_PART: self, "hooks": CheckpointHooks(trainer)},
+            settings=self._settings.with_data(self._loaders),
+            schedules=self._settings.schedules(),
         )
         self._total_batches = self._epochs.batch_progress.total.ready
 
@@ -212,7 +224,9 @@ class _Loop:
         loops = [self._fit, self._epochs]
         # Lightning's own restart would guess which hooks had run. A snapshot is always between two batches.
         for loop in [*loops, *(each for each in vars(self._epochs).values() if hasattr(each, "restarting"))]:
-            loop.on_iteration_done()
+            loop._restarting = False
+            if hasattr(loop, "on_iteration_done"):  # since Lightning 2.5, which has further flags
+                loop.on_iteration_done()
         trainer.should_stop = saved["should_stop"]
         for parameter, gradient in zip(trainer.strategy.model.parameters(), saved["gradients"], strict=False):
             if gradient is not None and gradient.shape == parameter.shape:
@@ -243,7 +257,8 @@ class _Loop:
         progress.processed = now
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:
-        if self._trainer.current_epoch > 0 and not (self._fit.is_resuming or self._epochs.restarting):
+        is_restarting = self._epochs.restarting or getattr(self._fit, "is_resuming", False)
+        if self._trainer.current_epoch > 0 and not is_restarting:
             self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
         with self._position.fetching():
             original(fetcher)
@@ -299,6 +314,11 @@ class _Loop:
     def _after_fetch(self, original: Method) -> None:
         self._listening.close()
         original()
+
+    def _begin_batch(self, original: Method, batch: Any, *args: Any, **kwargs: Any) -> None:
+        if self._trainer.training:
+            self._session.batch_fetched(batch)
+        original(batch, *args, **kwargs)
 
     def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)

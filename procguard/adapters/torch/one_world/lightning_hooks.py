@@ -45,7 +45,7 @@ class CheckpointHooks:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._package = sys.modules[_package_of(trainer)]
+        self._package = package_of(trainer)
         self._failed: list[str] = []
         self._is_first_call = True
 
@@ -162,9 +162,9 @@ def _state_of(value: Any) -> Any:
         return {}
 
 
-def _package_of(trainer: Any) -> str:
+def package_of(trainer: Any) -> Any:
     """Return ``lightning.pytorch`` or ``pytorch_lightning``."""
-    return str(type(trainer.fit_loop).__mro__[-2].__module__.partition(".loops")[0])
+    return sys.modules[type(trainer.state).__module__.partition(".trainer")[0]]
 
 
 def _has_both_hooks(value: Any, base: type) -> bool:

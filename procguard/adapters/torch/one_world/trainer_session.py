@@ -16,6 +16,7 @@ from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.model.optimizer_state import optimizers_in
+from procguard.adapters.torch.one_world.edits.schedules import Schedules
 from procguard.adapters.torch.one_world.manager import OneWorldManager
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
 from procguard.adapters.torch.state import rng
@@ -49,6 +50,8 @@ class TrainerSession:
         *,
         objects: ScriptObjects,
         parts: Mapping[str, Part],
+        settings: ScriptSettings,
+        schedules: Schedules,
     ) -> None:
         arguments = dict(training.options)
         options = checkpoint_options(arguments)
@@ -59,12 +62,11 @@ class TrainerSession:
             )
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
-        self._training = training
+        self._training, self.schedules = training, schedules
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
-        objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded])
-        parts = {"registered": manager.registered, **parts, **training.parts}
+        objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded, *schedules.excluded])
+        parts = {"registered": manager.registered, "schedules": schedules, **parts, **training.parts}
         state = JobState(model, self._optimizers, objects, parts=parts)
-        settings = ScriptSettings()
         settings.add_training(state.model.model, state.model.optimizer)
         self._session = Session(
             options,
@@ -100,6 +102,10 @@ class TrainerSession:
         with rng.preserved():
             yield
         self._session.finish_resume(has_replayed=True)
+        self.schedules.finish_loading()
+
+    def batch_fetched(self, batch: Any) -> None:
+        self._session.batch_fetched(batch)
 
     def update_began(self, step: int) -> None:
         """Call on all ranks before the optimizer step that completes ``step``, if that is known."""

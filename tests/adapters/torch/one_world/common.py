@@ -118,6 +118,11 @@ def digest(tensors):
     return hashlib.sha1(b"".join(each.float().clone().numpy().tobytes() for each in local)).hexdigest()
 
 
+def sharding_of(model):
+    kinds = {base.__name__ for each in model.modules() for base in type(each).__mro__}
+    return "fsdp1" if "FullyShardedDataParallel" in kinds else "fsdp2" if "FSDPModule" in kinds else None
+
+
 def write_result(module, **facts):
     weights = digest([*module.parameters(), *module.buffers()])
     result = {"weights": weights, "next random number": torch.rand(()).item(), **facts}

@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.utils.data import DataLoader
-from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.adapters.torch.one_world import common
 
@@ -57,6 +56,8 @@ class Model(lightning.LightningModule):
         if "sampler" in features:
             return DataLoader(common.Augmented(), batch_sampler=common.Reshuffled(), **workers)
         if "stateful" in features:
+            from torchdata.stateful_dataloader import StatefulDataLoader
+
             return StatefulDataLoader(common.Augmented(), batch_size=2)
         length = common.SAMPLES + 4 * self.current_epoch
         loader = DataLoader(common.Augmented(length, "loaded"), 2, shuffle=True, **workers)
@@ -99,16 +100,26 @@ class Gan(Model):
         return [torch.optim.Adam(each.parameters(), 0.01) for each in (self.network, self.critic)]
 
 
-class Fsdp1OnCpu(lightning.strategies.DDPStrategy):
-    """Lightning's ``FSDPStrategy`` wraps the module in the same way, but insists on a GPU."""
+def allow_fsdp_on_cpu():
+    connector = import_module(f"{lightning.__name__}.trainer.connectors.accelerator_connector")
+    connector._AcceleratorConnector._check_strategy_and_fallback = lambda _: None
+    initialize = FullyShardedDataParallel.__init__
 
-    def configure_ddp(self):
-        self.model = FullyShardedDataParallel(self.model, device_id=torch.device("cpu"), use_orig_params=True)
+    def initialize_on_cpu(*args, **kwargs):
+        initialize(*args, **kwargs | {"device_id": torch.device("cpu")})
+
+    FullyShardedDataParallel.__init__ = initialize_on_cpu
 
 
 strategy = "ddp_find_unused_parameters_true" if "gan" in features else "ddp"
 if "fsdp1" in features:
-    strategy = Fsdp1OnCpu()
+    allow_fsdp_on_cpu()
+    strategy = lightning.strategies.FSDPStrategy(
+        auto_wrap_policy={torch.nn.Linear} if "layers" in features else None,
+        activation_checkpointing_policy={torch.nn.Linear} if "recomputed" in features else None,
+        sharding_strategy="SHARD_GRAD_OP" if "flat" in features else "FULL_SHARD",
+        use_orig_params="flat" not in features,
+    )
 if "fsdp2" in features:
     strategy = lightning.strategies.ModelParallelStrategy(int(os.environ["WORLD_SIZE"]), 1)
 callbacks = [lightning.callbacks.ModelCheckpoint(monitor="score", enable_version_counter=False)]
@@ -120,7 +131,7 @@ trainer = lightning.Trainer(
     devices=int(os.environ["WORLD_SIZE"]),
     strategy=strategy,
     max_epochs=int(os.environ.get("EPOCHS", "3")),
-    accumulate_grad_batches=1 if features & {"gan", "fsdp1"} else 2,
+    accumulate_grad_batches=1 if "gan" in features else 2,
     val_check_interval=4,
     reload_dataloaders_every_n_epochs=2 * ("reload" in features),
     use_distributed_sampler="sampler" not in features,
@@ -134,6 +145,7 @@ trainer.fit(model)
 best = callbacks and callbacks[0].best_model_path
 common.write_result(
     model,
+    sharded=common.sharding_of(trainer.strategy.model),
     steps=trainer.global_step,
     epochs=[model.epochs_begun, model.epoch_losses],
     score=trainer.callback_metrics["score"].item(),

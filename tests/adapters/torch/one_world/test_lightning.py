@@ -31,6 +31,7 @@ def test_faults_change_nothing(features, job, server):
     world = World(job, server, "lightning", features)
     assert world.result("observed", faults=FAULTS, OBSERVE="run") == world.result("plain")
     assert "cannot be restored" not in world.output and "another order" not in world.output
+    assert "script has changed" not in world.output
 
 
 @pytest.mark.chaos
@@ -50,3 +51,12 @@ def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:15") == [143, 143]
     world.result("job", OBSERVE="run")
     assert "cannot be restored: module.network.middle.1, trainer.optimizers.0." in world.output
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("features", ["layers", "layers flat", "layers recomputed"])
+def test_the_fsdp_strategy_resumes_exactly(features, job, server):
+    world = World(job, server, "lightning", f"fsdp1 {features}")
+    result = world.result("observed", faults="SIGTERM:4,SIGKILL:17", OBSERVE="run")
+    assert result == world.result("plain") and result[0]["sharded"] == "fsdp1"
+    assert "cannot be restored" not in world.output and "has changed" not in world.output

@@ -23,13 +23,14 @@ def server():
     "features",
     [
         *("edits", "edits workers", "edits workers persistent", "stream", "stream workers"),
-        *("best", "best native", "twice"),
+        *("best", "best native", "twice", "epochs"),
     ],
 )
 def test_faults_change_nothing(features, job, server):
     world = World(job, server, "transformers", features)
     assert world.result("observed", faults=FAULTS, OBSERVE="run") == world.result("plain")
     assert "cannot be restored" not in world.output and "another order" not in world.output
+    assert "script has changed" not in world.output
 
 
 @pytest.mark.chaos
@@ -59,4 +60,23 @@ def test_another_number_of_ranks_continues_at_the_same_share_of_training(before,
     assert world.attempt("job", before, OBSERVE="run", FAULTS="SIGTERM:8") == [143] * before
     result = world.result("job", after, OBSERVE="run")[0]
     assert abs(result["steps"] - steps) <= 1 and len(result["average"][2]) == 3
-    assert "before the resume, and now has" in world.output
+    assert "before the resume, and now has" in world.output and "script has changed" not in world.output
+
+
+@pytest.mark.chaos
+def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server):
+    world = World(job, server, "transformers", "")
+    assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:8") == [143, 143]
+    result = world.result("job", 1, OBSERVE="run", ACCUMULATION=4)[0]
+    assert (result["steps"], result["average"][1:]) == (18, [18, [0, 6, 12]])
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("features", ["fsdp1", "fsdp1 flat", "fsdp2", "fsdp2 best"])
+def test_the_fsdp_options_resume_exactly(features, job, server):
+    if "fsdp2" in features:
+        pytest.importorskip("torch", "2.7", reason="FSDP2 needs a GPU in this release")
+    world = World(job, server, "transformers", features)
+    result = world.result("observed", faults="SIGTERM:4,SIGKILL:10", OBSERVE="run")
+    assert result == world.result("plain") and result[0]["sharded"] == features[:5]
+    assert "cannot be restored" not in world.output and "has changed" not in world.output

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import torch
+import transformers
 from accelerate import DistributedType, PartialState
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
@@ -26,6 +27,14 @@ if stage := next((int(each[-1]) for each in features if each.startswith("zero"))
     automatic = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
     options |= {"deepspeed": common.zero_config(stage) | dict.fromkeys(automatic, "auto"), "use_cpu": False}
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)  # use_cpu drops DeepSpeed
+if "epochs" in features:
+    options |= {"eval_strategy": "epoch", "logging_strategy": "epoch", "gradient_accumulation_steps": 3}
+if accumulation := os.environ.get("ACCUMULATION"):
+    options |= {"gradient_accumulation_steps": int(accumulation)}
+if fsdp := next((int(each[-1]) for each in features if each.startswith("fsdp")), None):
+    config = {"version": fsdp, "transformer_layer_cls_to_wrap": ["Linear"], "sync_module_states": "false"}
+    config["use_orig_params"] = str("flat" not in features).lower()
+    options |= {"fsdp": "full_shard auto_wrap", "fsdp_config": config}
 
 
 class MovingAverage(TrainerCallback):
@@ -42,7 +51,7 @@ class MovingAverage(TrainerCallback):
 
     def on_step_end(self, args, state, control, model, **_):
         self.updates += 1
-        if not stage:
+        if not (stage or fsdp):
             self.average.weight.data.lerp_(model.last.weight.data, 1 / self.updates)
         if "edits" in features:  # a batch that was loaded ahead, or by a worker, does not see this
             trainer.train_dataset.noise += 0.01
@@ -53,10 +62,8 @@ class MovingAverage(TrainerCallback):
 arguments = TrainingArguments(
     "output",
     per_device_train_batch_size=2,
-    gradient_accumulation_steps=2,
     learning_rate=0.01,
     optim="adamw_torch",
-    eval_strategy="steps",
     eval_steps=4,
     eval_on_start=True,
     logging_steps=5,
@@ -64,10 +71,12 @@ arguments = TrainingArguments(
     dataloader_drop_last="stream" in features,
     report_to=[],
     disable_tqdm=True,
-    **{"save_strategy": "no"} | options,
+    **{"save_strategy": "no", "eval_strategy": "steps", "gradient_accumulation_steps": 2} | options,
 )
 model = common.Network()
 average = MovingAverage(model)
+if fsdp:  # Accelerate ignores the FSDP options on CPUs
+    PartialState().distributed_type = DistributedType.MULTI_GPU
 trainer = Trainer(
     model,
     arguments,
@@ -75,6 +84,8 @@ trainer = Trainer(
     eval_dataset=common.Augmented(24),
     callbacks=[average, *[EarlyStoppingCallback(2, 10.0)] * ("best" in features)],
 )
+if fsdp:
+    PartialState().distributed_type = DistributedType.MULTI_CPU
 last = get_last_checkpoint("output") if "native" in features and Path("output").exists() else None
 output = trainer.train(resume_from_checkpoint=last)
 if "twice" in features:
@@ -83,6 +94,8 @@ if "twice" in features:
 common.write_result(
     model,
     trainer=type(trainer) is Trainer,
+    sharded=common.sharding_of(trainer.model_wrapped),
+    version=transformers.__version__,
     steps=output.global_step,
     loss=output.training_loss,
     logged=[each.get("loss", each.get("eval_loss")) for each in trainer.state.log_history],

@@ -17,6 +17,7 @@ from tests.harness.process import REPOSITORY
 
 ENGINES = Path(sys.prefix, "engines")
 """DeepSpeed is kept off the default path, where Accelerate would import it in every test."""
+TRANSFORMERS_4 = Path(sys.prefix, "transformers-4", "site-packages")
 VARIABLES = {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "PYTHONPATH": str(REPOSITORY)}
 
 
@@ -24,6 +25,12 @@ def with_deepspeed():
     if not (ENGINES / "deepspeed").exists():
         pytest.skip("DeepSpeed is missing; make test-integrations runs its pip install")
     return VARIABLES | {"PYTHONPATH": os.pathsep.join(map(str, (REPOSITORY, ENGINES)))}
+
+
+def with_transformers_4():
+    if not (TRANSFORMERS_4 / "transformers").exists():
+        pytest.skip("Transformers 4 is missing; make test-integrations runs its pip install")
+    return VARIABLES | {"PYTHONPATH": os.pathsep.join(map(str, (REPOSITORY, TRANSFORMERS_4)))}
 
 
 @contextmanager

@@ -1,0 +1,111 @@
+"""Short descriptions of the model and the data that a script starts with. They read only a small sample."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+from torch.utils.data import IterableDataset, TensorDataset
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.settings import RANDOM_SEEDS_FROM
+from procguard.adapters.torch.state.data.tracker import sample_checksum
+from procguard.adapters.torch.state.values import SCALARS
+
+TENSORS_MAX, SAMPLES_MAX = 64, 8
+RANDOM_SHARE_MAX = 0.25
+"""This share of a pretrained model's matrices, such as a new head, may be initialized without a seed."""
+
+
+_was_seeded: bool | None = None
+
+
+def note_seed() -> None:
+    """Call before a Trainer is constructed. That of Transformers sets a seed, too late for its model."""
+    global _was_seeded  # noqa: PLW0603  # the RNG state belongs to the process
+    if _was_seeded is None:
+        _was_seeded = torch.initial_seed() < RANDOM_SEEDS_FROM
+
+
+class BaseModel(msgspec.Struct):
+    """The frozen weights of a model, or all of its initial weights if none are frozen."""
+
+    name: str
+    """The argument of ``from_pretrained``, if there is one."""
+    is_frozen: bool
+    is_seeded: bool
+    checksums: dict[int, int]
+    """By a checksum of each tensor's name and layout, so that only like tensors are compared."""
+
+    @classmethod
+    def of(cls, model: nn.Module) -> BaseModel:
+        pretrained = [each for each in model.modules() if _name_of(each)]
+        weights = {name: each for name, each in model.named_parameters() if not is_lazy(each)}
+        is_seeded = bool(_was_seeded)
+        if pretrained and not is_seeded:
+            loaded = {id(each) for module in pretrained for each in module.parameters()}
+            weights = {name: each for name, each in weights.items() if id(each) in loaded}
+        frozen = [name for name, each in weights.items() if not each.requires_grad]
+        names = frozen or list(weights)
+        checksums = {}
+        for name in _spread([name for name in names if weights[name].dim() > 1] or names, TENSORS_MAX):
+            tensors = _plain_tensors(weights[name])
+            layout = name, [(each.dtype, each.shape) for each in tensors]
+            checksums[zlib.crc32(repr(layout).encode())] = sample_checksum(tensors)
+        return cls(" and ".join(dict.fromkeys(map(_name_of, pretrained))), bool(frozen), is_seeded, checksums)
+
+    def differs_from(self, saved: BaseModel) -> bool:
+        """Neither a new path to the same weights nor a new random initialization is a difference."""
+        is_renamed = self.name != saved.name
+        if not (shared := self.checksums.keys() & saved.checksums.keys()):
+            return is_renamed
+        share = sum(self.checksums[key] != saved.checksums[key] for key in shared) / len(shared)
+        if not (is_renamed or self.is_frozen):
+            return False
+        if self.is_seeded and saved.is_seeded:
+            return share > 0
+        return bool(self.name) and share > RANDOM_SHARE_MAX
+
+
+def _name_of(module: nn.Module) -> str:
+    return str(vars(module).get("name_or_path") or "")
+
+
+def _plain_tensors(tensor: Any) -> list[torch.Tensor]:
+    """Return this rank's memory of a tensor, which may be sharded or quantized."""
+    if hasattr(tensor, "__tensor_flatten__"):
+        inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+        return [plain for each in inner if isinstance(each, torch.Tensor) for plain in _plain_tensors(each)]
+    tensor = getattr(tensor, "ds_tensor", tensor)
+    return [] if tensor.is_meta or not tensor.numel() else [tensor.data.as_subclass(torch.Tensor)]
+
+
+def describe_dataset(dataset: Any) -> str:
+    """Samples are read only where that runs none of the script's code, which could draw random numbers."""
+    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+        return "a stream"
+    if type(dataset) in (list, tuple, TensorDataset):
+        samples = [dataset[index] for index in _spread(range(len(dataset)), SAMPLES_MAX)]
+    elif isinstance(dataset, getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ())):
+        table = dataset.data
+        samples = [table.slice(index, 1).to_pydict() for index in _spread(range(len(table)), SAMPLES_MAX)]
+    else:
+        return f"{len(dataset)} samples"
+    leaves = internals.tree_leaves([dict(each) if isinstance(each, Mapping) else each for each in samples])
+    # A script may order its columns by a set, which differs in each process.
+    checksum = sum(
+        zlib.crc32(ascii(each).encode()) if type(each) in SCALARS else sample_checksum([each])
+        for each in leaves
+    )
+    return f"{len(dataset)} samples with checksum {checksum % 2**32:08x}"
+
+
+def _spread(items: Sequence[Any], limit: int) -> list[Any]:
+    count = min(limit, len(items))
+    return [items[index * len(items) // count] for index in range(count)]

@@ -1,0 +1,161 @@
+"""Keeps the saved learning rate schedule in force, as the optimizer's state does for its own arguments.
+
+Discovery restores only a scheduler's progress. Its arguments would be those of the edited script, and would
+overwrite the restored learning rate after one step. A schedule must fit the length of the training, however.
+So if that has changed, only the base rates are restored.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from functools import partial
+from math import inf
+from typing import Any, TypedDict
+
+from torch.optim.lr_scheduler import OneCycleLR
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.settings import is_plain, scheduler_arguments
+from procguard.adapters.torch.state.object_values import decoded, encoded
+
+STOCK_MODULE = "transformers.optimization"
+STOCK_FUNCTION = re.compile(r"_get_(\w+?)(_schedule\w*)?_lambda")
+"""The functions behind ``lr_scheduler_type``. A checkpoint cannot name any others."""
+
+
+class FunctionRecord(TypedDict):
+    name: str
+    keywords: dict[str, Any]
+
+
+class ScheduleRecord(TypedDict):
+    kind: str
+    arguments: dict[str, Any]
+    functions: list[FunctionRecord]
+    """One per parameter group for a schedule of Transformers, and otherwise none."""
+
+
+class SchedulesRecord(TypedDict):
+    length: str
+    schedules: list[ScheduleRecord]
+
+
+class Schedules:
+    """A part of the job's state. ``length`` describes whatever decides the number of steps.
+
+    Attributes:
+        excluded: the objects that discovery must leave to this part.
+    """
+
+    record_type = SchedulesRecord
+
+    def __init__(self, schedulers: Iterable[Any], length: str) -> None:
+        self._length = length
+        self._schedules = [_Schedule(each) for each in _with_nested(schedulers)]
+        self._has_record = False
+        self.excluded = [each.scheduler.lr_lambdas for each in self._schedules if each.is_stock]
+
+    def save(self) -> SchedulesRecord:
+        return SchedulesRecord(length=self._length, schedules=[each.save() for each in self._schedules])
+
+    def load(self, record: SchedulesRecord) -> list[str]:
+        saved, lost = record["schedules"], []
+        self._has_record = [each["kind"] for each in saved] == [each.kind for each in self._schedules]
+        for schedule, own in zip(self._schedules, saved, strict=True) if self._has_record else ():
+            lost += schedule.load(own, has_same_length=record["length"] == self._length)
+        return lost
+
+    def finish_loading(self) -> None:
+        """Call once the optimizers and the schedulers' progress are final."""
+        for schedule in self._schedules:
+            if not self._has_record:
+                schedule.use_base_rates_of_optimizer()
+            schedule.update_rates()
+
+
+class _Schedule:
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler, self.kind = scheduler, type(scheduler).__name__
+        self.is_stock = bool(stock_functions(scheduler))
+        self._names = [*scheduler_arguments(scheduler), "base_lrs"]
+        self._script_rates = list(getattr(scheduler, "base_lrs", ()))
+        self._shares_base_rates = self._script_rates == self._initial_rates()
+        self._is_stretched = False
+
+    def save(self) -> ScheduleRecord:
+        values = vars(self.scheduler)
+        names = [name for name in self._names if name in values and is_plain(values[name])]
+        return ScheduleRecord(
+            kind=self.kind,
+            arguments={name: encoded(values[name]) for name in names},
+            functions=stock_functions(self.scheduler),
+        )
+
+    def load(self, record: ScheduleRecord, *, has_same_length: bool) -> list[str]:
+        values, functions = vars(self.scheduler), record["functions"]
+        for name, saved in record["arguments"].items():
+            if name in values and is_plain(values[name]) and (has_same_length or name == "base_lrs"):
+                values[name] = decoded(saved, values[name])
+        if not has_same_length:
+            self._is_stretched = record != self.save()
+        elif self.is_stock and functions != stock_functions(self.scheduler):
+            if not (functions and all(_stock_function(each["name"]) for each in functions)):
+                return ["scheduler.lr_lambdas"]
+            values["lr_lambdas"][:] = [
+                partial(_stock_function(each["name"]), **each["keywords"]) for each in functions
+            ]
+        return []
+
+    def use_base_rates_of_optimizer(self) -> None:
+        """For a checkpoint of an earlier release, or of another scheduler class."""
+        is_unchanged = getattr(self.scheduler, "base_lrs", None) == self._script_rates
+        if self._shares_base_rates and is_unchanged and None not in (rates := self._initial_rates()):
+            self.scheduler.base_lrs = rates
+
+    def update_rates(self) -> None:
+        """The restored rate belongs to the old schedule. It is 0 if a finished training is extended."""
+        scheduler = self.scheduler
+        is_absolute = self.is_stock or type(scheduler) is OneCycleLR  # most others scale the previous rate
+        if not (self._is_stretched and is_absolute) or scheduler.last_epoch > getattr(
+            scheduler, "total_steps", inf
+        ):
+            return
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # ``get_lr`` expects to be called by ``step``
+            rates = scheduler.get_lr()
+        for group, rate in zip(self._groups, rates, strict=False):
+            group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
+        scheduler.get_last_lr()[:] = [float(group["lr"]) for group in self._groups]
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return getattr(getattr(self.scheduler, "optimizer", None), "param_groups", [])
+
+    def _initial_rates(self) -> list[Any]:
+        return [group.get("initial_lr") for group in self._groups]
+
+
+def stock_functions(scheduler: Any) -> list[FunctionRecord]:
+    """Describe a schedule of Transformers. For any other, return an empty list."""
+    records = []
+    for each in getattr(scheduler, "lr_lambdas", ()):
+        function, keywords = (each.func, each.keywords) if isinstance(each, partial) else (each, {})
+        name = getattr(function, "__name__", "")
+        if function is not _stock_function(name) or not is_plain(keywords):
+            return []
+        records.append(FunctionRecord(name=name, keywords=dict(keywords)))
+    return records
+
+
+def _stock_function(name: str) -> Any:
+    return getattr(sys.modules.get(STOCK_MODULE), name, None) if STOCK_FUNCTION.fullmatch(name) else None
+
+
+def _with_nested(schedulers: Iterable[Any]) -> Iterator[Any]:
+    for each in schedulers:
+        if hasattr(each, "__dict__"):
+            yield each
+            yield from _with_nested(internals.nested_schedulers(each))

@@ -1,0 +1,120 @@
+"""Lists what differs from the saved job in one message, in the terms of a Trainer's user."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from procguard.adapters.torch.checkpointing.settings import ScriptSettings
+from procguard.adapters.torch.model.optimizer_state import OptimizerList
+from procguard.adapters.torch.one_world.edits.fingerprints import BaseModel, describe_dataset
+from procguard.adapters.torch.one_world.edits.schedules import STOCK_FUNCTION, stock_functions
+from procguard.system.logs import once_per_console
+
+BASE_MODEL, RANKS = "the base model", "the number of ranks"
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+@dataclass(frozen=True)
+class Terms:
+    """The words of one framework."""
+
+    step_hook: str
+    """The first hook of a callback whose changes a resume does not undo."""
+    labels: Mapping[str, str]
+    """The framework's names for the settings of its optimizer and scheduler."""
+
+
+class TrainerScriptSettings(ScriptSettings):
+    """Add everything before the framework loads a checkpoint of its own, which is not an edit."""
+
+    def __init__(self, terms: Terms, ranks: int, base_model: str | None) -> None:
+        super().__init__()
+        self._terms = terms
+        self.add(RANKS, lambda: {RANKS: ranks})
+        if base_model is not None:
+            self._own[BASE_MODEL] = base_model  # it has no live value, because the checkpoint replaces it
+
+    def add_optimization(self, optimizers: Sequence[Any], schedulers: Sequence[Any]) -> None:
+        with_groups = [each for each in optimizers if hasattr(each, "param_groups")]
+        self.add_optimizer("the optimizer", OptimizerList(with_groups))
+        for index, scheduler in enumerate(schedulers):
+            name = f"scheduler {index}" if index else "the scheduler"
+            self.add_scheduler(name, scheduler)
+            self.add(f"the type of {name}", partial(_schedule_type, name, scheduler))
+
+    def add_dataset(self, name: str, dataset: Any) -> None:
+        if (description := _unless_unusual(partial(describe_dataset, dataset))) is not None:
+            self.add(name, lambda: {name: description})
+
+    def _differs(self, name: str, saved: str) -> bool:
+        if name == BASE_MODEL:
+            return _decoded(self._own[name]).differs_from(_decoded(saved))
+        return super()._differs(name, saved)
+
+    def _log_edits(self, saved: Mapping[str, str], applied: list[str], overridden: list[str]) -> None:
+        if RANKS in applied:  # that has its own warning, and many values are derived from it
+            applied = []
+        # A module's hyperparameters usually repeat the arguments of its optimizer.
+        kept = {(saved[name], self._own[name]) for name in overridden}
+        applied = [
+            name for name in applied if "hparams" not in name or (saved[name], self._own[name]) not in kept
+        ]
+        if not (applied or overridden):
+            return
+        lines = ["The script has changed since this job was saved."]
+        if overridden:
+            lines += ["The checkpoint overrides these changes, so the job keeps the old values:"]
+            lines += self._listed(saved, overridden)
+        if applied:
+            lines += ["The job continues with the new values of these:", *self._listed(saved, applied)]
+        lines += ["To start over with all changes, choose another --checkpoint-dir."]
+        if any("optimizer" in name or "scheduler" in name for name in overridden):
+            lines += [
+                "To change the optimizer or the schedule of this job, assign the values in a callback's "
+                f'{self._terms.step_hook}. See "Run an edited script" in docs/guides/unchanged-scripts.md.'
+            ]
+        _log.warning("%s", "\n".join(lines))
+
+    def _listed(self, saved: Mapping[str, str], names: list[str]) -> list[str]:
+        return list(dict.fromkeys(f"  - {self._describe(name, saved[name])}" for name in names))
+
+    def _describe(self, name: str, saved: str) -> str:
+        own = self._own[name]
+        if name == BASE_MODEL:
+            saved, own = (repr(_decoded(each).name) for each in (saved, own))
+            if saved == own:
+                return "the frozen weights of the model differ from the saved ones"
+        label = re.sub(r" in group \d+", "", name)
+        return f"{self._terms.labels.get(label, label)} was {saved} and is now {own}"
+
+
+def describe_base_model(model: nn.Module) -> str | None:
+    return _unless_unusual(lambda: msgspec.json.encode(BaseModel.of(model)).decode())
+
+
+def _decoded(base_model: str) -> BaseModel:
+    return msgspec.json.decode(base_model, type=BaseModel)
+
+
+def _unless_unusual(describe: Callable[[], str]) -> str | None:
+    try:
+        return describe()
+    except Exception:  # noqa: BLE001  # an unusual tensor or dataset must not end a healthy job
+        _log.debug("An edit of the model or the data will not be reported", exc_info=True)
+        return None
+
+
+def _schedule_type(name: str, scheduler: Any) -> dict[str, str]:
+    return {
+        f"the type of {name}": STOCK_FUNCTION.sub(r"\1", each["name"]) for each in stock_functions(scheduler)
+    }

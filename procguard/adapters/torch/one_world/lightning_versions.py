@@ -1,0 +1,48 @@
+"""What a version of Lightning must have, so that its loop can be followed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from procguard.adapters.torch.one_world.lightning_hooks import package_of
+from procguard.adapters.torch.one_world.versions import Versions
+
+VERSIONS = Versions(oldest="2.2", newest="2.6")
+HOOKS = (
+    "_run_stage",
+    "_logger_connector.on_batch_start",
+    "_checkpoint_connector._restore_modules_and_callbacks",
+    "_checkpoint_connector.restore_training_state",
+    "precision_plugin._after_closure",
+    "fit_loop.setup_data",
+    "fit_loop.on_run_start",
+    "fit_loop.on_advance_start",
+    "fit_loop.on_run_end",
+    "fit_loop.state_dict",
+    "fit_loop.load_state_dict",
+    "fit_loop.max_batches",
+    "fit_loop.epoch_progress.current.processed",
+    "fit_loop._combined_loader",
+    "fit_loop._should_reload_train_dl",
+    "fit_loop._restarting",
+    "fit_loop.epoch_loop.on_run_start",
+    "fit_loop.epoch_loop.advance",
+    "fit_loop.epoch_loop.restarting",
+    "fit_loop.epoch_loop.batch_progress.current.ready",
+    "fit_loop.epoch_loop.batch_progress.total.ready",
+    "fit_loop.epoch_loop._results.update_metrics",
+    "fit_loop.epoch_loop.val_loop._evaluation_step",
+)
+FETCHER_HOOKS = (
+    "fit_loop._combined_loader.flattened",
+    "fit_loop._data_fetcher._start_profiler",
+    "fit_loop._data_fetcher._stop_profiler",
+    "fit_loop._data_fetcher.fetched",
+    "fit_loop._data_fetcher.done",
+)
+"""These exist once the loaders have been created."""
+
+
+def require_hooks(trainer: Any, hooks: Iterable[str]) -> None:
+    VERSIONS.require(package_of(trainer), trainer, hooks)

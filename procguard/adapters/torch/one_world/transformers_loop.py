@@ -1,0 +1,335 @@
+"""What all versions of the Transformers loop share: the state, the data position and the end of a step."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, TypedDict
+
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.torch.model.optimizer_state import optimizers_in
+from procguard.adapters.torch.one_world.edits.arguments import transformers_arguments
+from procguard.adapters.torch.one_world.edits.schedules import Schedules
+from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings
+from procguard.adapters.torch.one_world.manager import OneWorldManager
+from procguard.adapters.torch.one_world.trainer_session import (
+    TrainerSession,
+    named_by_class,
+    with_progress,
+    wrap,
+)
+from procguard.adapters.torch.one_world.versions import Versions
+from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
+from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.declared import Registered
+from procguard.adapters.torch.state.job import Part, ScriptObjects
+from procguard.adapters.torch.state.object_values import decoded, encoded
+from procguard.client.progress import report_progress
+from procguard.errors import UsageError
+from procguard.snapshots.state_keys import LOOP_PART
+from procguard.system.logs import once_per_console
+
+Method = Callable[..., Any]
+VERSIONS = Versions(oldest="4.51", newest="5.27")
+NOT_RESTORED = (
+    "accelerator",
+    "callback_handler",
+    "processing_class",
+    "_memory_tracker",
+    "model_wrapped",
+)
+"""Attributes of a Trainer that belong to the process, or that are saved in another way."""
+ALWAYS_RESTORED_OF_STATE = (
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+    "log_history",
+    "total_flos",
+)
+"""These may be unchanged in a snapshot, but differ in a later checkpoint that the script resumes."""
+PROGRESS_BARS = ("ProgressCallback", "NotebookProgressCallback")
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
+
+
+def _exported_state(callbacks: list[Any]) -> Registered:
+    """Return what the Trainer's own checkpoint holds of callbacks that implement ``ExportableState``."""
+    exportable, registered = sys.modules["transformers.trainer_callback"].ExportableState, Registered()
+    for name, each in named_by_class([each for each in callbacks if isinstance(each, exportable)]).items():
+        registered.add(name, partial(_set_attributes, each), partial(_exported_attributes, each))
+    return registered
+
+
+def _exported_attributes(callback: Any) -> Any:
+    try:
+        return encoded(callback.state()["attributes"])
+    except Exception:  # noqa: BLE001  # a Trainer that does not save never calls it
+        return {}
+
+
+def _set_attributes(callback: Any, saved: Any) -> None:
+    for name, value in decoded(saved).items():
+        setattr(callback, name, value)
+
+
+class _LaterFields(TypedDict, total=False):
+    """The checkpoints of earlier releases lack these."""
+
+    batches_per_step: int
+
+
+class LoopRecord(_LaterFields):
+    epoch: int
+    skipped: int
+    """The batches of this epoch that ``resume_from_checkpoint`` has left out."""
+    position: PositionRecord
+    samples_per_batch: int
+    """Of all ranks together."""
+    finished_at: int | None
+    """The ``max_steps`` with which training has finished."""
+
+
+class Loop:
+    """The part of the job's state that is the Trainer's position, and the wrappers that follow the loop.
+
+    A subclass moves the Trainer's counters to the saved position, and calls ``_begin_batches``,
+    ``_end_epoch`` and ``_finish``.
+    """
+
+    HOOKS: tuple[str, ...] = (
+        "_inner_training_loop",
+        "_load_optimizer_and_scheduler",
+        "_load_rng_state",
+        "_evaluate",
+        "_train_batch_size",
+        "get_batch_samples",
+        "callback_handler.on_train_begin",
+        "callback_handler.on_epoch_begin",
+        "callback_handler.on_step_begin",
+        "callback_handler.on_pre_optimizer_step",
+        "callback_handler.on_prediction_step",
+    )
+    ALWAYS_RESTORED: tuple[str, ...] = ("_globalstep_last_logged",)
+    """Like ``ALWAYS_RESTORED_OF_STATE``, for the attributes of the Trainer."""
+
+    record_type = LoopRecord
+    _saved: LoopRecord
+
+    def __init__(
+        self,
+        trainer: Any,
+        training: Training,
+        manager: OneWorldManager,
+        patches: ExitStack,
+        settings: TrainerScriptSettings,
+    ) -> None:
+        self._manager, self._settings = manager, settings
+        self._trainer, self._training, self._patches = trainer, training, patches
+        self._position, self._listening = DataPosition(report_progress), patches.enter_context(ExitStack())
+        self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
+        self._skipped = 0
+        self._accumulation: int = trainer.args.gradient_accumulation_steps
+        """The script's value, from which the Trainer derives its number of steps."""
+        self._loader: Any = None
+        self._iterator: Iterator[Any] | None = None
+        self._has_loaded = self._has_fetched = self._is_complete = False
+        self._install(patches, trainer)
+
+    @classmethod
+    def require_hooks(cls, package: Any, trainer: Any) -> None:
+        VERSIONS.require(package, trainer, cls.HOOKS)
+
+    def _install(self, patches: ExitStack, trainer: Any) -> None:
+        handler = trainer.callback_handler
+        wrap(patches, trainer, "_load_optimizer_and_scheduler", self._load_own_checkpoint)
+        wrap(patches, handler, "on_train_begin", self._begin_training)
+        wrap(patches, trainer, "_evaluate", self._evaluate)
+        wrap(patches, handler, "on_epoch_begin", self._begin_epoch)
+        wrap(patches, trainer, "_load_rng_state", self._load_rng_state)
+        wrap(patches, trainer, "get_batch_samples", self._fetch)
+        wrap(patches, handler, "on_step_begin", self._begin_step)
+        wrap(patches, handler, "on_pre_optimizer_step", self._begin_update)
+        wrap(patches, handler, "on_prediction_step", with_progress)
+
+    def _load_own_checkpoint(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._record_optimization()
+        return original(*args, **kwargs)
+
+    def _record_optimization(self) -> None:
+        self._settings.add_optimization(optimizers_in(self._trainer.optimizer), [self._roots()["scheduler"]])
+
+    def _begin_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        self._record_optimization()
+        self._settings.add("arguments", partial(transformers_arguments, trainer))
+        self._settings.add_dataset("train_dataset", trainer.train_dataset)
+        trainer.control = original(*args, **kwargs)
+        self._max_steps = trainer.state.max_steps
+        excluded = [getattr(trainer, name, None) for name in NOT_RESTORED]
+        excluded += [each for each in (trainer.train_dataset, trainer.eval_dataset) if isinstance(each, list)]
+        always = [(trainer, name) for name in self.ALWAYS_RESTORED]
+        always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
+        self._session = TrainerSession(
+            self._training,
+            self._manager,
+            self._patches,
+            trainer.model_wrapped,
+            [trainer.optimizer],
+            objects=ScriptObjects(self._roots, excluded, data=("data_collator",), always=always),
+            parts=self._parts(),
+            settings=self._settings,
+            schedules=Schedules([self._roots()["scheduler"]], length=str(self._max_steps)),
+        )
+        self._step = trainer.state.global_step
+        return trainer.control
+
+    def _parts(self) -> dict[str, Part]:
+        return {"callbacks": _exported_state(self._trainer.callback_handler.callbacks), LOOP_PART: self}
+
+    def _roots(self) -> dict[str, Any]:
+        trainer = self._trainer
+        callbacks = named_by_class(trainer.callback_handler.callbacks)
+        return {name: each for name, each in callbacks.items() if name not in PROGRESS_BARS} | {
+            "trainer": trainer,
+            "model": trainer.model,
+            "scheduler": getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler),
+            "scaler": trainer.accelerator.scaler,
+            "data_collator": trainer.data_collator,
+        }
+
+    def _samples_per_batch(self) -> int:
+        return int(self._trainer.args.world_size * self._trainer._train_batch_size)
+
+    def _samples_per_step(self) -> tuple[int, int]:
+        """Return those of the saved job and of this one."""
+        saved, accumulation = self._saved, self._accumulation
+        before = saved["samples_per_batch"] * saved.get("batches_per_step", accumulation)
+        return before, self._samples_per_batch() * accumulation
+
+    def save(self) -> LoopRecord:
+        return {
+            "epoch": self._epoch,
+            "skipped": self._skipped,
+            "position": self._position.save(self._batches, [self._loader] if self._batches else []),
+            "samples_per_batch": self._samples_per_batch(),
+            "batches_per_step": self._accumulation,
+            "finished_at": self._max_steps if self._position.is_finished else None,
+        }
+
+    def load(self, saved: LoopRecord) -> list[str]:
+        trainer, self._saved, self._has_loaded = self._trainer, saved, True
+        self._first_epoch, self._skipped = saved["epoch"], saved["skipped"]
+        self._is_complete = self._max_steps == saved["finished_at"]
+        before, now = self._samples_per_step()
+        if before == now and saved["samples_per_batch"] == self._samples_per_batch():
+            self._is_complete |= trainer.state.global_step >= self._max_steps
+        else:
+            self._is_complete |= saved["finished_at"] is not None and trainer.args.max_steps <= 0
+            accumulation = trainer.args.gradient_accumulation_steps
+            samples = (self._skipped + saved["position"]["batches"]) * saved["samples_per_batch"]
+            batches = samples // self._samples_per_batch() // accumulation * accumulation
+            self._skipped, self._saved = 0, {**saved, "position": for_other_ranks(saved["position"], batches)}
+        return []
+
+    def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """``eval_on_start`` has had its evaluation before the restart."""
+        return None if self._session.is_resuming else original(*args, **kwargs)
+
+    def _load_rng_state(self, original: Method, path: Any) -> None:
+        if not self._has_loaded:
+            original(path)
+
+    @property
+    def _is_epoch_trained(self) -> bool:
+        return self._is_complete or self._epoch < self._first_epoch
+
+    def _begin_epoch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._is_epoch_trained:
+            return self._trainer.control
+        with self._session.repeating_hooks():
+            return original(*args, **kwargs)
+
+    def _begin_batches(self, loader: Any, epoch_length: int) -> None:
+        args, is_first = self._trainer.args, self._epoch == self._first_epoch
+        self._loader, self._epoch_length = loader, epoch_length
+        self._iterator, self._batches, self._skipped = None, 0, self._skipped * is_first
+        if self._session.is_resuming:
+            self._batches = self._saved["position"]["batches"]
+            self._ignores_data_skip, args.ignore_data_skip = args.ignore_data_skip, False
+        self._position.begin_epoch()
+        self._listening.enter_context(self._position.fetching())  # until the loop has called ``iter``
+
+    def _end_epoch(self) -> None:
+        trainer = self._trainer
+        if self._session.is_resuming:  # other ranks have no step left in this epoch
+            self._return_to_position()
+        if not trainer.control.should_training_stop or self._skipped + self._batches >= self._epoch_length:
+            self._epoch, self._batches, self._skipped = self._epoch + 1, 0, 0
+            self._position.begin_epoch()
+
+    def _fetch(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+        self._listening.close()
+        if self._session.is_resuming:
+            self._return_to_position()
+        self._end_step()
+        with self._position.fetching():
+            result = original(iterator if self._iterator is None else self._iterator, *args, **kwargs)
+        self._batches, self._has_fetched = self._batches + len(result[0]), True
+        for batch in result[0]:
+            self._session.batch_fetched(batch)
+        return result
+
+    def _return_to_position(self) -> None:
+        trainer = self._trainer
+        self._listening.close()
+        with self._session.returning():
+            position, loader = self._saved["position"], self._loader
+            self._iterator = self._position.return_to(position, [loader], lambda: iter(loader))
+        trainer.args.ignore_data_skip = self._ignores_data_skip
+        trainer.control.should_training_stop = False  # the script may have raised its limit
+        before, now = self._samples_per_step()
+        if before != now:
+            _log.warning(
+                "One step of all ranks had %d samples before the resume, and now has %d", before, now
+            )
+            if trainer.args.max_steps <= 0:
+                self._keep_share_of_training(before / now)
+        self._step = trainer.state.global_step
+
+    def _keep_share_of_training(self, factor: float) -> None:
+        """The number of steps follows from the epochs, so it has changed, and the schedule with it."""
+        state, scheduler = self._trainer.state, self._roots()["scheduler"]
+        state.global_step = self._trainer._globalstep_last_logged = int(state.global_step * factor)
+        if hasattr(scheduler, "lr_lambdas"):
+            scheduler.last_epoch = state.global_step
+            self._session.schedules.finish_loading()
+
+    def _end_step(self) -> None:
+        if (step := self._trainer.state.global_step) != self._step:
+            self._step = step
+            self._session.step_ended(step)
+
+    def _begin_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        if not self._has_fetched or self._loader is None:
+            raise self._replaced_loop_error()
+        return original(*args, **kwargs)
+
+    def _replaced_loop_error(self) -> UsageError:
+        return UsageError(
+            f"{type(self._trainer).__name__} replaces the Trainer's loop, so --auto-prepare cannot "
+            "resume it. Run it without --auto-prepare, and with --max-restarts and its own checkpoints"
+        )
+
+    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._session.update_began(self._trainer.state.global_step + 1)
+        return original(*args, **kwargs)
+
+    def _finish(self) -> None:
+        # Before the Trainer loads the best model, so that a longer training can continue from the last one.
+        self._position.is_finished = True
+        self._end_step()
+        self._session.close()

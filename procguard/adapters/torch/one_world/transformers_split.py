@@ -1,0 +1,73 @@
+"""The loop of Transformers 5.3 and later, which passes its position from one method to the next."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+from procguard.adapters.torch.one_world.trainer_session import wrap
+from procguard.adapters.torch.one_world.transformers_loop import VERSIONS, Loop, Method
+
+EPOCH_ARGUMENTS = (
+    "train_dataloader",
+    "steps_in_epoch",
+    "resume_from_checkpoint",
+    "epochs_trained",
+    "steps_trained_in_current_epoch",
+)
+"""The arguments of ``Trainer._run_epoch`` that are read or replaced."""
+
+
+class SplitLoop(Loop):
+    HOOKS = (*Loop.HOOKS, "_init_training_state", "_run_epoch", "_finalize_training")
+    ALWAYS_RESTORED = (*Loop.ALWAYS_RESTORED, "_initial_global_step", "_initial_num_input_tokens_seen")
+
+    @classmethod
+    def require_hooks(cls, package: Any, trainer: Any) -> None:
+        super().require_hooks(package, trainer)
+        spec = inspect.getfullargspec(trainer._run_epoch)
+        missing = [name for name in EPOCH_ARGUMENTS if name not in (*spec.args, *spec.kwonlyargs)]
+        if missing and not spec.varkw:
+            raise VERSIONS.error(package, f"Trainer._run_epoch does not take {', '.join(missing)}")
+        if not hasattr(sys.modules["transformers.trainer"], "skip_first_batches"):
+            VERSIONS.require(package, trainer, ["get_resumed_dataloader"])
+
+    def _install(self, patches: ExitStack, trainer: Any) -> None:
+        super()._install(patches, trainer)
+        wrap(patches, trainer, "_init_training_state", self._init_training_state)
+        wrap(patches, trainer, "_run_epoch", self._run_epoch)
+        wrap(patches, trainer, "_finalize_training", self._finalize_training)
+        if hasattr(trainer, "get_resumed_dataloader"):
+            wrap(patches, trainer, "get_resumed_dataloader", self._skip_batches)
+        else:
+            wrap(patches, sys.modules["transformers.trainer"], "skip_first_batches", self._skip_batches)
+
+    def _init_training_state(self, original: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        # A snapshot can be loaded only later, and may be older than the Trainer's own checkpoint.
+        self._first_epoch, self._skipped = original(*args, **kwargs)
+        return 0, 0
+
+    def _run_epoch(self, original: Method, **arguments: Any) -> None:
+        trainer = self._trainer
+        if self._is_epoch_trained:
+            trainer.control.should_training_stop = self._is_complete
+            self._epoch += 1
+            return
+        with self._listening:
+            self._begin_batches(arguments["train_dataloader"], arguments["steps_in_epoch"])
+            if self._session.is_resuming:
+                arguments["resume_from_checkpoint"] = "ProcGuard"
+            trained = self._skipped + self._batches
+            arguments |= {"epochs_trained": self._first_epoch, "steps_trained_in_current_epoch": trained}
+            original(**arguments)
+        self._end_epoch()
+
+    def _skip_batches(self, original: Method, loader: Any, *_: Any, **__: Any) -> Any:
+        self._loader = original(loader, self._skipped) if self._skipped else loader
+        return self._loader
+
+    def _finalize_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._finish()
+        return original(*args, **kwargs)
