@@ -35,6 +35,8 @@ if fsdp := next((int(each[-1]) for each in features if each.startswith("fsdp")),
     config = {"version": fsdp, "transformer_layer_cls_to_wrap": ["Linear"], "sync_module_states": "false"}
     config["use_orig_params"] = str("flat" not in features).lower()
     options |= {"fsdp": "full_shard auto_wrap", "fsdp_config": config}
+# FSDP and the checkpoints of Transformers 4 reject the device "cpu:0", which Accelerate gives each rank.
+PartialState.set_device = lambda state: setattr(state, "device", torch.device("cpu"))
 
 
 class MovingAverage(TrainerCallback):
@@ -84,8 +86,6 @@ trainer = Trainer(
     eval_dataset=common.Augmented(24),
     callbacks=[average, *[EarlyStoppingCallback(2, 10.0)] * ("best" in features)],
 )
-if fsdp:
-    PartialState().distributed_type = DistributedType.MULTI_CPU
 last = get_last_checkpoint("output") if "native" in features and Path("output").exists() else None
 output = trainer.train(resume_from_checkpoint=last)
 if "twice" in features:
