@@ -90,6 +90,7 @@ class TrainerSession:
     def repeating_hooks(self) -> Iterator[None]:
         """Run the hooks that began the resumed epoch, for their effects on what a snapshot does not hold."""
         with ExitStack() as patches:
+            patches.enter_context(replaced(vars(self._training), {"is_repeating": self.is_resuming}))
             for optimizer in self._optimizers if self.is_resuming else ():
                 if hasattr(optimizer, "add_param_group"):  # the load has added the groups
                     wrap(patches, optimizer, "add_param_group", lambda *_, **__: None)

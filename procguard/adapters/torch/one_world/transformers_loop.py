@@ -135,6 +135,7 @@ class Loop:
         self._accumulation: int = trainer.args.gradient_accumulation_steps
         """The script's value, from which the Trainer derives its number of steps."""
         self._loader: Any = None
+        self._deferred_hooks: Method | None = None
         self._iterator: Iterator[Any] | None = None
         self._has_loaded = self._has_fetched = self._is_complete = False
         self._install(patches, trainer)
@@ -247,8 +248,17 @@ class Loop:
     def _is_epoch_trained(self) -> bool:
         return self._is_complete or self._epoch < self._first_epoch
 
+    @property
+    def _is_between_epochs(self) -> bool:
+        saved = self._saved
+        return saved["finished_at"] is not None and not (saved["skipped"] or saved["position"]["batches"])
+
     def _begin_epoch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if self._is_epoch_trained:
+            return self._trainer.control
+        if self._session.is_resuming and self._is_between_epochs:
+            # These hooks have never run, so the return to the position must not undo them.
+            self._deferred_hooks = partial(original, *args, **kwargs)
             return self._trainer.control
         with self._session.repeating_hooks():
             return original(*args, **kwargs)
@@ -299,6 +309,8 @@ class Loop:
             if trainer.args.max_steps <= 0:
                 self._keep_share_of_training(before / now)
         self._step = trainer.state.global_step
+        if self._deferred_hooks is not None:
+            trainer.control = self._deferred_hooks()
 
     def _keep_share_of_training(self, factor: float) -> None:
         """The number of steps follows from the epochs, so it has changed, and the schedule with it."""

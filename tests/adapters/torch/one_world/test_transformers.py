@@ -50,7 +50,8 @@ def test_a_resume_loads_no_trained_sample_and_names_what_it_cannot_restore(job, 
     assert not {*job.lines("job/loaded-0")[len(before) :]} & {*before[: 4 * 2 * 2]}
     assert "cannot be restored: MovingAverage.file." in world.output
     assert world.result("job", OBSERVE="run", EPOCHS=1) == result, "a finished job trains no further"
-    assert world.result("job", OBSERVE="run", EPOCHS=2)[0]["steps"] == 12
+    extended = world.result("job", OBSERVE="run", EPOCHS=2)[0]
+    assert (extended["steps"], extended["average"][2]) == (12, [0, 6])
 
 
 @pytest.mark.chaos

@@ -91,6 +91,8 @@ output = trainer.train(resume_from_checkpoint=last)
 if "twice" in features:
     output = Trainer(model, arguments, train_dataset=common.Augmented(24), eval_dataset=trainer.eval_dataset)
     output = output.train()
+if fsdp == 2:
+    model.reshard()  # an evaluation leaves the root gathered, until anything calls state_dict()
 common.write_result(
     model,
     trainer=type(trainer) is Trainer,
