@@ -29,6 +29,11 @@ def raise_limit(wanted: int) -> int:
     return soft
 
 
+def extend_limit(count: int) -> None:
+    """Allow ``count`` more open files than now, as far as the hard limit permits."""
+    raise_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0] + count)
+
+
 def count_open(fd: int) -> int:
     """Estimate the number of open files from the lowest free descriptor number.
 

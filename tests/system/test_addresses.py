@@ -105,3 +105,23 @@ def test_a_trainer_warns_if_its_host_has_only_loopback(debian_host, monkeypatch,
     assert local_address_toward("localhost", 1) == "127.0.0.1" and not caplog.records
     assert local_address_toward("node-0", 1) == "127.0.0.1"
     assert "node-0 resolves to a loopback address" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"NCCL_SOCKET_IFNAME": "ib"}, "ib0"),
+        ({"NCCL_SOCKET_IFNAME": "^admin"}, "eth0"),
+        ({"NCCL_SOCKET_IFNAME": "missing"}, "eth0"),
+        ({}, "eth0"),
+        ({"NCCL_SOCKET_IFNAME": "=admin"}, None),
+        ({"NCCL_SOCKET_IFNAME": "ib", "GLOO_SOCKET_IFNAME": "eth0"}, None),
+    ],
+)
+def test_an_extra_gloo_group_follows_nccl_and_else_the_route_to_the_master(monkeypatch, variables, expected):
+    interfaces = {"admin": ["10.1.0.5"], "ib0": ["10.2.0.5"], "eth0": ["10.3.0.5"]}
+    monkeypatch.setattr(addresses, "local_interfaces", lambda: interfaces)
+    monkeypatch.setattr(addresses, "address_toward", {"master": "10.3.0.5"}.get)
+    monkeypatch.setattr(socket, "gethostname", lambda: "10.1.0.5")
+    found = addresses.extra_gloo_environment(variables | {"MASTER_ADDR": "master"}, has_gloo_group=False)
+    assert found.get("GLOO_SOCKET_IFNAME") == expected

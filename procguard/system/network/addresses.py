@@ -13,7 +13,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from procguard.system.network.interfaces import Interfaces, interface_of, local_interfaces
+from procguard.system.network.interfaces import Interfaces, interface_of, local_interfaces, select_address
 
 LOOPBACK = "127.0.0.1"
 GLOO_INTERFACES = "GLOO_SOCKET_IFNAME"
@@ -68,13 +68,44 @@ def gloo_environment(address: str, environ: Mapping[str, str]) -> dict[str, str]
     if environ.get(GLOO_INTERFACES) or is_loopback(address):
         return {}
     interfaces = local_interfaces()
-    own = (
-        each for each in resolve(socket.gethostname()) if is_loopback(each) or interface_of(each, interfaces)
-    )
-    if not is_loopback(next(own, LOOPBACK)):
+    if not is_loopback(_default_gloo_address(interfaces)):
         return {}
     name = interface_of(address, interfaces)
     return {GLOO_INTERFACES: name} if name else {}
+
+
+def extra_gloo_environment(environ: Mapping[str, str], *, has_gloo_group: bool) -> dict[str, str]:
+    """Return the variables that put one more Gloo group on a network that the job already uses.
+
+    Gloo would use the host name, which may be on a management network that does not connect the nodes.
+    """
+    if environ.get(GLOO_INTERFACES):
+        return {}
+    interfaces = local_interfaces()
+    default = _default_gloo_address(interfaces)
+    if has_gloo_group and _listens_on(default):
+        return {}
+    address = reachable_address(environ.get("MASTER_ADDR"))
+    address = select_address(environ.get("NCCL_SOCKET_IFNAME", "").strip(), interfaces, address) or address
+    name = interface_of(address, interfaces)
+    return {GLOO_INTERFACES: name} if name and address != default and not is_loopback(address) else {}
+
+
+def _default_gloo_address(interfaces: Interfaces) -> str:
+    named = resolve(socket.gethostname())
+    return next((each for each in named if is_loopback(each) or interface_of(each, interfaces)), LOOPBACK)
+
+
+def _listens_on(address: str) -> bool:
+    """A Gloo group does not reveal its address, but keeps listening on it."""
+    import psutil  # slow to import, and rarely needed
+
+    process = psutil.Process()
+    connections = getattr(process, "net_connections", None) or process.connections  # renamed in psutil 6
+    try:
+        return any(each.status == psutil.CONN_LISTEN and address in each.laddr for each in connections("tcp"))
+    except (OSError, psutil.Error):  # a sandbox may hide /proc/net
+        return True
 
 
 def is_local(host: str) -> bool:

@@ -12,21 +12,48 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch.groups.quorum import short_error_message
 from procguard.errors import CheckpointError, ReplicaGroupLost, UsageError
-from procguard.system.network.addresses import gloo_environment, reachable_address
+from procguard.system.network.addresses import (
+    GLOO_INTERFACES,
+    extra_gloo_environment,
+    gloo_environment,
+    reachable_address,
+)
+from procguard.system.open_files import extend_limit
 
 T = TypeVar("T")
 
 TIMEOUT = timedelta(minutes=30)
 POLL = timedelta(seconds=0.25)
+FULL_MESH_RANKS_MAX = 128
+"""A full mesh needs one socket per rank in each process, whose limit is often 1,024 open files."""
 
 
 def select_gloo_interface() -> None:
     """Keep Gloo off loopback in a replica that spans nodes, under launchers other than ``procguard-run``."""
-    size = os.environ.get("WORLD_SIZE")
-    if os.environ.get("LOCAL_WORLD_SIZE") != size:
+    if _spans_nodes():
         os.environ.update(gloo_environment(reachable_address(os.environ.get("MASTER_ADDR")), os.environ))
+
+
+def _spans_nodes() -> bool:
+    return os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE")
+
+
+def _new_group(size: int) -> Any:
+    """``new_group`` ignores Gloo's options, and reads only the environment."""
+    variables = {}
+    if _spans_nodes():
+        variables = extra_gloo_environment(os.environ, has_gloo_group="gloo" in dist.get_backend_config())
+    if size > FULL_MESH_RANKS_MAX:
+        if torch.__version__ >= "2.8":
+            variables["TORCH_GLOO_LAZY_INIT"] = "1"  # the collectives use only a rank's neighbors in a ring
+        else:
+            extend_limit(size * len(os.environ.get(GLOO_INTERFACES, "").split(",")))
+    select_gloo_interface()
+    with replaced(os.environ, variables):
+        return dist.new_group(backend="gloo", timeout=TIMEOUT)
 
 
 class RankGroup:
@@ -37,9 +64,7 @@ class RankGroup:
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
         self.rank, self.size, self.check = rank, size, check
-        if size > 1:
-            select_gloo_interface()
-        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if size > 1 else None
+        self._group = _new_group(size) if size > 1 else None
 
     def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
         """Start an all-reduce with ``MAX``, and return a function that waits for the result."""
