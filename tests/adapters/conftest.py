@@ -26,4 +26,5 @@ def auto_prepare(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
     monkeypatch.setenv("PROCGUARD_ELASTIC", "1")
     monkeypatch.setattr(auto._patches, "options", None)
+    monkeypatch.setattr(auto.tracker_scope, "_mode", None)
     return auto.auto_prepare

@@ -16,6 +16,7 @@ def auto_prepared(directory):
         yield
     finally:
         auto._patches.options = None
+        auto.tracker_scope.disable()
         if state := sys.modules.get("accelerate.state"):
             state.AcceleratorState._reset_state(reset_partial_state=True)
             state.GradientState._reset_state()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import runpy
 import sys
+from contextlib import redirect_stdout
 from importlib import import_module
 
 from tests.harness.forkserver import serve
@@ -21,6 +22,7 @@ def main(args):
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:]:
-        import_module(name)
+    with redirect_stdout(sys.stderr):  # stdout carries the server's events
+        for name in sys.argv[1:]:
+            import_module(name)
     serve(main)

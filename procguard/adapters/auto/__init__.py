@@ -18,6 +18,8 @@ from functools import wraps
 from typing import Any
 
 from procguard.adapters.auto.mode import ModeChoice
+from procguard.adapters.auto.trackers import patch_trackers
+from procguard.adapters.auto.trackers.scope import scope as tracker_scope
 from procguard.env import PREPARED_SUFFIX, TrainerSettings
 from procguard.errors import UsageError
 from procguard.system.after_import import after_import
@@ -52,6 +54,7 @@ def auto_prepare(**options: Any) -> None:
     if TrainerSettings.read().seed_micro_batches:
         options.setdefault("seed_micro_batches", True)
     _patches.options, _patches.finished, _patches.mode = options, None, ModeChoice(options)
+    tracker_scope.enable(options)
 
 
 class _Patches:
@@ -70,6 +73,7 @@ class _Patches:
             after_import("transformers.trainer", self._patch_transformers)
             after_import("lightning.pytorch.trainer.trainer", self._patch_lightning)
             after_import("pytorch_lightning.trainer.trainer", self._patch_pytorch_lightning)
+            patch_trackers()
             atexit.register(self._warn_if_unused)
 
     def _patch_transformers(self, module: Any) -> None:
@@ -148,8 +152,11 @@ class _Patches:
             if self._is_one_world():
                 module = _one_world(framework)
                 if module.is_training(trainer, *args, **kwargs):
-                    with self.mode.next_training() as training:
+                    with self.mode.next_training() as training, tracker_scope.following(training):
                         return module.follow(original, trainer, training, *args, **kwargs)
+                if framework == "transformers" or trainer.state.fn == "fit":  # not an evaluation
+                    with tracker_scope.suspended():
+                        return original(trainer, *args, **kwargs)
             return original(trainer, *args, **kwargs)
 
         return train
@@ -202,6 +209,7 @@ class _Patches:
     def _warn_if_unused(self) -> None:
         has_crashed = hasattr(sys, "last_value")
         if self.options is not None and not has_crashed:
+            tracker_scope.script_ended()
             self.mode.check_at_exit()
         if self.options is not None and not (self._has_found_trainer or has_crashed) and _is_first_rank():
             _log.warning(

@@ -1,0 +1,146 @@
+"""``Ledger``: the file in the checkpoint directory that lists the runs that one rank has opened."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+
+from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.adapters.auto.trackers.journal import Journal
+from procguard.env import TrainerSettings
+from procguard.errors import UsageError
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Job
+from procguard.snapshots.owners import check_owner
+from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.system.decoding import resolved
+
+DIRECTORY = ".procguard-trackers"
+BYTES_MAX = 64 << 20
+RETRY_S = 10.0
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
+
+
+class _Content(msgspec.Struct):
+    entries: dict[str, Any] = {}
+    is_unfinished: bool = False
+    """Whether a training has begun, and the script has not run to its end since."""
+    last_checkpoint: int = -1
+    """The newest step on disk when the job last stopped."""
+    abandoned: dict[str, int | None] = {}
+    """For each history, how many entries it had when the user last went back. None means all of them."""
+
+
+class Ledger:
+    """A mapping that is written on every change. A job without trackers writes no file.
+
+    Attributes:
+        was_unfinished: whether this process takes over from one that did not reach the end of the script.
+    """
+
+    def __init__(self, directory: Location) -> None:
+        self.rank = next(filter(None, map(os.environ.get, RANK_VARIABLES)), "0")
+        self._directory, self._name = directory, f"{DIRECTORY}/rank-{self.rank}.json"
+        self._storage = storage_at(directory, RETRY_S)
+        self._content, self._counts = _Content(), Counter[str]()
+        self._is_writable = True
+        with tolerating_errors(str(directory / self._name)), suppress(FileNotFoundError):
+            content = self._storage.read(self._name, BYTES_MAX)
+            self._content = msgspec.json.decode(content, type=resolved(_Content))
+            if not TrainerSettings.read().restart_count:
+                self._check_relaunch()
+        self.was_unfinished = self._content.is_unfinished
+
+    def _check_relaunch(self) -> None:
+        if self._is_in_use():  # this job is about to be rejected
+            self._content, self._is_writable = _Content(), False
+        elif (newest := self._newest_checkpoint()) < self._content.last_checkpoint:
+            if newest < 0:
+                self._content = _Content()
+            # The user has deleted checkpoints, probably to train those steps in another way.
+            self._content.abandoned = dict.fromkeys(self._content.abandoned)
+        self._content.last_checkpoint = -1
+
+    def _is_in_use(self) -> bool:
+        if isinstance(self._directory, Path):  # in a bucket, the check can take 15 s
+            job = Job("a job with one replica", (TrainerSettings.read().job_key or "",))
+            try:
+                check_owner(self._directory, job)
+            except UsageError:
+                return True
+        return False
+
+    def _newest_checkpoint(self) -> int:
+        return max(CheckpointDirectory(self._directory).steps(), default=-1)
+
+    def next_key(self, name: str) -> str:
+        """Return a new key on each call. A restarted script gets the same keys in the same order."""
+        self._counts[name] += 1
+        return f"{name} #{self._counts[name]}"
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self._content.entries.get(key, default)
+
+    def set(self, key: str, value: Any) -> None:
+        if self.get(key) != value:
+            self._content.entries[key] = value
+            self._write()
+
+    def first_value(self, key: str, value: Any) -> Any:
+        """Return the value that the job's first process passed for this key."""
+        self.set(key, self.get(key, value))
+        return self.get(key)
+
+    def files(self, kind: str) -> list[str]:
+        """Return the files of this kind that the job has created, oldest first."""
+        return list(self.get(f"{kind} files", ()))
+
+    def add_file(self, kind: str, path: str) -> None:
+        self.set(f"{kind} files", [*self.files(kind), absolute(path)])
+
+    def journal(self, key: str) -> Journal:
+        name = f"{self.first_value(f'journal of {key}', uuid4().hex)}.jsonl"
+        if isinstance(self._directory, Path):
+            return Journal(self._directory / DIRECTORY / name)
+        cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"  # a bucket cannot append
+        return Journal(Path(cache, "procguard", "trackers", name))
+
+    def abandoned_entries(self, key: str, length: int) -> int:
+        """Return how many of a history's ``length`` entries were logged before the user last went back."""
+        if (count := self._content.abandoned.setdefault(key, 0)) is None:
+            count = self._content.abandoned[key] = length
+            self._write()
+        return count
+
+    def set_unfinished(self, is_unfinished: bool) -> None:
+        self._content.is_unfinished = is_unfinished
+        self._write()
+
+    def note_last_checkpoint(self, *, has_failed: bool) -> None:
+        """A restart must not wait for a bucket that is unreachable."""
+        if self._content.entries and (isinstance(self._directory, Path) or not has_failed):
+            with suppress(OSError):
+                self._content.last_checkpoint = self._newest_checkpoint()
+                self._write()
+
+    def _write(self) -> None:
+        if self._content.entries and self._is_writable:
+            with tolerating_errors(str(self._directory / self._name)):
+                self._storage.put(self._name, msgspec.json.encode(self._content))
+
+    def exists(self) -> bool:
+        with suppress(OSError):
+            return bool(self._content.entries and self._storage.read(self._name, 1))
+        return False
+
+
+def absolute(path: str | os.PathLike[str]) -> str:
+    """Trackers also accept URLs."""
+    text = os.fspath(path)
+    return text.rstrip("/") if "://" in text else os.path.abspath(text)

@@ -1,0 +1,181 @@
+"""Continues MLflow's runs, in the client that ``mlflow.start_run`` and ``MlflowClient`` share."""
+
+from __future__ import annotations
+
+import logging
+import random
+import time
+from collections import Counter, deque
+from collections.abc import Hashable, Iterator, Sequence
+from importlib import import_module
+from typing import Any, NamedTuple
+
+from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.adapters.auto.trackers.runs import Runs
+from procguard.adapters.auto.trackers.scope import Method, scope
+
+TRACKER = "MLflow"
+QUEUED_METRICS_MAX = 100_000
+"""Older metrics in the journal are assumed to have reached the store."""
+BATCH_METRICS_MAX = 1000
+SYSTEM_PREFIX = "system/"
+"""A thread logs these metrics by the clock, so a restart does not repeat them."""
+
+_log = logging.getLogger(__name__)
+
+
+class _Metric(NamedTuple):
+    key: str
+    value: float
+    timestamp: int
+    step: int
+
+
+def patch_client(module: Any) -> None:
+    client = module.TrackingServiceClient
+    scope.patch(client, "create_run", _create_run)
+    scope.patch(client, "log_batch", _log_batch)
+    scope.patch(client, "log_metric", _log_metric)
+    scope.patch(client, "log_param", _log_param)
+
+
+def _create_run(
+    runs: Runs, original: Method, client: Any, experiment_id: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """A script that has set a run ID does not get here."""
+    key = runs.ledger.next_key(f"{TRACKER} run in experiment {experiment_id}")
+    with tolerating_errors("the job's earlier MLflow run"):
+        earlier = runs.ledger.get(key)
+        if earlier and client.get_run(earlier["id"]).info.lifecycle_stage == "active":
+            client.update_run(earlier["id"], status="RUNNING")
+            if earlier["has_random_name"]:  # the script's later random numbers depend on this draw
+                import_module("mlflow.utils.name_utils")._generate_random_name()
+            _follower(runs, client, earlier["id"])
+            return client.get_run(earlier["id"])
+    rng_state = random.getstate()
+    run = original(client, experiment_id, *args, **kwargs)
+    with tolerating_errors(TRACKER):
+        runs.ledger.set(key, {"id": run.info.run_id, "has_random_name": random.getstate() != rng_state})
+    return run
+
+
+def _log_batch(
+    runs: Runs,
+    original: Method,
+    client: Any,
+    run_id: str,
+    metrics: Any = (),
+    params: Any = (),
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    has_dropped = False
+    with tolerating_errors(TRACKER):
+        if run := _follower(runs, client, run_id):
+            count = len(metrics) + len(params)
+            params = [each for each in params if run.accepts(each.key, each.value)]
+            metrics = run.new_metrics(metrics)
+            has_dropped = len(metrics) + len(params) < count
+    result = original(client, run_id, metrics, params, *args, **kwargs)
+    return _nothing_pending(kwargs) if has_dropped and result is None else result
+
+
+def _log_metric(
+    runs: Runs,
+    original: Method,
+    client: Any,
+    run_id: str,
+    key: str,
+    value: Any,
+    timestamp: Any = None,
+    step: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    timestamp = int(time.time() * 1000) if timestamp is None else timestamp
+    with tolerating_errors(TRACKER):
+        run = _follower(runs, client, run_id)
+        if run and not run.new_metrics([_Metric(key, value, timestamp, step or 0)]):
+            return _nothing_pending(kwargs)
+    return original(client, run_id, key, value, timestamp, step, *args, **kwargs)
+
+
+def _log_param(
+    runs: Runs, original: Method, client: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any
+) -> Any:
+    with tolerating_errors(TRACKER):
+        if (run := _follower(runs, client, run_id)) and not run.accepts(key, value):
+            return _nothing_pending(kwargs) or value
+    return original(client, run_id, key, value, *args, **kwargs)
+
+
+def _nothing_pending(arguments: dict[str, Any]) -> Any:
+    """The script may wait on the result of an asynchronous call."""
+    if arguments.get("synchronous", True):
+        return None
+    return import_module("mlflow.utils.async_logging.run_operations").RunOperations([])
+
+
+def _follower(runs: Runs, client: Any, run_id: str) -> _Run | None:
+    if (key := f"{TRACKER} {run_id}") not in runs.followers:
+        runs.followers[key] = None  # a failure is not retried in each step
+        with tolerating_errors(TRACKER):
+            runs.followers[key] = _Run(runs, key, client, run_id)
+    return runs.followers.get(key)
+
+
+class _Run:
+    """The constructor sends the metrics that were still queued when the last process failed."""
+
+    def __init__(self, runs: Runs, key: str, client: Any, run_id: str) -> None:
+        self._runs, self._id = runs, run_id
+        self._params = client.get_run(run_id).data.params if runs.ledger.get(key) else {}
+        runs.ledger.set(key, True)
+        with tolerating_errors(TRACKER):  # ``accepts`` must work even so
+            self._journal = runs.ledger.journal(key)
+            recent = deque[_Metric](maxlen=QUEUED_METRICS_MAX)
+            self._history = runs.history(key, self._read_journal(recent))
+            self._send_missing(client, recent)
+
+    def _read_journal(self, recent: deque[_Metric]) -> Iterator[Hashable]:
+        for metric in map(_Metric._make, self._journal):
+            recent.append(metric)
+            yield metric.key, metric.step
+
+    def _send_missing(self, client: Any, recent: Sequence[_Metric]) -> None:
+        """The queue has several threads, so the store's newest step proves nothing about earlier ones."""
+        stored = Counter(
+            (key, each.step, each.timestamp)
+            for key in {each.key for each in recent}
+            for each in client.get_metric_history(self._id, key)
+        )
+        metric_type, missing = import_module("mlflow.entities").Metric, []
+        for each in recent:
+            stored[each.key, each.step, each.timestamp] -= 1
+            if stored[each.key, each.step, each.timestamp] < 0:
+                missing.append(metric_type(*each))
+        for start in range(0, len(missing), BATCH_METRICS_MAX):
+            client.store.log_batch(self._id, missing[start : start + BATCH_METRICS_MAX], [], [])
+
+    def accepts(self, name: str, value: Any) -> bool:
+        """MLflow raises an error if a parameter changes, and some hold a time, a host or a memory address."""
+        if (earlier := self._params.get(name)) in (None, str(value)):
+            return True
+        _log.warning("The MLflow run keeps its parameter %s=%.80s, which is now %.80s", name, earlier, value)
+        return False
+
+    def new_metrics(self, metrics: Sequence[Any]) -> list[Any]:
+        new, entries = [], []
+        for each in metrics:
+            entry = _Metric(each.key, _as_float(each.value), int(each.timestamp), int(each.step))
+            if entry.key.startswith(SYSTEM_PREFIX):
+                new.append(each)
+            elif self._runs.is_new(self._history, (entry.key, entry.step)):
+                new.append(each)
+                entries.append(entry)
+        self._journal.extend(entries)
+        return new
+
+
+def _as_float(value: Any) -> float:
+    return float(value.item() if hasattr(value, "item") else value)

@@ -1,0 +1,97 @@
+"""``Runs``: the tracker runs of this process, and their positions as a part of the job's state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypedDict
+from weakref import WeakKeyDictionary
+
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.adapters.auto.trackers.history import History
+from procguard.adapters.auto.trackers.ledger import Ledger
+from procguard.snapshots.storage.locations import Location
+
+
+class RunsRecord(TypedDict):
+    positions: dict[str, int]
+
+
+class Runs:
+    """Trackers ask ``is_new`` before they log an entry.
+
+    Attributes:
+        histories: those of the open runs, by a key that is the same after a restart.
+        writers: the history of each object that writes to a file.
+        flushes: the function to call on each such object before a snapshot.
+        followers: what a tracker's patch keeps about its runs, under keys that begin with its name.
+    """
+
+    record_type = RunsRecord
+
+    def __init__(self, directory: Location) -> None:
+        self.ledger = Ledger(directory)
+        self.histories: dict[str, History] = {}
+        self.writers = WeakKeyDictionary[Any, History]()
+        self.flushes = WeakKeyDictionary[Any, Callable[[Any], None]]()
+        self.followers: dict[str, Any] = {}
+        self._loaded: dict[str, int] = {}
+        self._training: Training | None = None
+        self._has_trained = False
+
+    def history(self, key: str, earlier: Iterable[Hashable]) -> History:
+        """``earlier`` has the identities of the entries in the run. Only the first call reads it."""
+        if key not in self.histories:
+            self.histories[key] = History(earlier)
+            self._move(key)
+        return self.histories[key]
+
+    def is_new(self, history: History, identity: Hashable) -> bool:
+        """Return whether the tracker should get this entry, and if so, count it."""
+        if self._training and self._training.is_repeating and history.length:
+            return False
+        # Around the training of a finished job, the script may evaluate something else under the same names.
+        if (self._training or self.ledger.was_unfinished) and history.match(identity):
+            return False
+        history.append()
+        return True
+
+    @contextmanager
+    def following(self, training: Training) -> Iterator[None]:
+        training.parts["trackers"] = self
+        self._training, self._has_trained, has_failed = training, False, False
+        self.ledger.set_unfinished(True)
+        try:
+            yield
+            self._has_trained = True
+        except Exception:
+            has_failed = True
+            raise
+        finally:
+            self._training = None
+            self.ledger.note_last_checkpoint(has_failed=has_failed)
+
+    def script_ended(self) -> None:
+        if self._has_trained and self.ledger.exists():  # a script may delete its checkpoint directory
+            self.ledger.set_unfinished(False)
+
+    def layout(self) -> RunsRecord:
+        return {"positions": {}}
+
+    def save(self) -> RunsRecord:
+        """The steps before a snapshot do not run again, so their entries must leave the buffers now."""
+        for writer, flush in list(self.flushes.items()):
+            with tolerating_errors(type(writer).__name__):
+                flush(writer)
+        return {"positions": self._loaded | {key: each.save() for key, each in list(self.histories.items())}}
+
+    def load(self, record: RunsRecord) -> list[str]:
+        self._loaded = record["positions"]
+        for key in list(self.histories):
+            self._move(key)
+        return []
+
+    def _move(self, key: str) -> None:
+        history = self.histories[key]
+        history.move_to(max(self._loaded.get(key, 0), self.ledger.abandoned_entries(key, history.length)))

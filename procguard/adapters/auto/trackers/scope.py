@@ -1,0 +1,76 @@
+"""Decides when the patches of the trackers apply, and to which job's runs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+from procguard.adapters.auto.mode import ModeChoice, Training
+from procguard.errors import UsageError
+
+if TYPE_CHECKING:
+    from procguard.adapters.auto.trackers.runs import Runs
+
+Method = Callable[..., Any]
+
+
+class Scope:
+    def __init__(self) -> None:
+        self._mode: ModeChoice | None = None
+        self._runs: dict[object, Runs] = {}
+        self._pid = os.getpid()
+
+    def enable(self, options: Mapping[str, Any]) -> None:
+        # A run may be opened long before a trainer exists, and must not settle that trainer's mode.
+        self._mode, self._pid = ModeChoice(options), os.getpid()
+
+    def disable(self) -> None:
+        self._mode = None
+        self._runs.clear()
+
+    def runs(self) -> Runs | None:
+        """Return None unless the job is saved as one world. All ranks agree on that."""
+        with suppress(UsageError):  # the trainer reports it
+            if (mode := self._mode) and self._pid == os.getpid() and mode.directory and mode.is_one_world:
+                if mode.directory not in self._runs:
+                    from procguard.adapters.auto.trackers.runs import Runs
+
+                    self._runs[mode.directory] = Runs(mode.directory)
+                return self._runs[mode.directory]
+        return None
+
+    def following(self, training: Training | None) -> AbstractContextManager[None]:
+        runs = self.runs()
+        return runs.following(training) if runs and training else nullcontext()
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """For a training that a restart does not repeat, such as a trial of a search."""
+        mode, self._mode = self._mode, None
+        try:
+            yield
+        finally:
+            self._mode = mode
+
+    def script_ended(self) -> None:
+        if self._pid == os.getpid():
+            for runs in self._runs.values():
+                runs.script_ended()
+
+    def patch(self, owner: Any, name: str, wrapper: Method) -> None:
+        """Replace a function of a class or module with ``wrapper(runs, original, ...)``, while in scope."""
+        original = getattr(owner, name)
+
+        @wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if (runs := self.runs()) is None:
+                return original(*args, **kwargs)
+            return wrapper(runs, original, *args, **kwargs)
+
+        setattr(owner, name, patched)
+
+
+scope = Scope()

@@ -1,0 +1,102 @@
+"""Continues the runs of ``SummaryWriter``, from PyTorch or tensorboardX. Each process adds an event file."""
+
+from __future__ import annotations
+
+import os
+import struct
+import time
+from collections.abc import Hashable, Iterator
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.adapters.auto.trackers.ledger import absolute
+from procguard.adapters.auto.trackers.runs import Runs
+from procguard.adapters.auto.trackers.scope import Method, scope
+
+TRACKER = "TensorBoard"
+HEADER, CHECKSUM_BYTES = struct.Struct("<Q4x"), 4
+"""A TFRecord is its length and its content, each followed by a checksum."""
+DRAIN_TIMEOUT_S = 1.0
+
+
+def patch_writers(module: Any) -> None:
+    scope.patch(module.SummaryWriter, "__init__", _keep_default_directory)
+    scope.patch(module.FileWriter, "__init__", partial(_open, module.event_pb2.Event))
+    scope.patch(module.FileWriter, "add_event", _add_event)
+
+
+def patch_transformers(module: Any) -> None:
+    if hasattr(module, "default_logdir"):  # its module depends on the version
+        scope.patch(module, "default_logdir", _keep_trainer_directory)
+
+
+def _keep_trainer_directory(runs: Runs, original: Method) -> Any:
+    """Its name has the time and the host. Only rank 0 writes to it."""
+    if runs.ledger.rank != "0":
+        return original()
+    return runs.ledger.first_value(runs.ledger.next_key("Trainer directory"), original())
+
+
+def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+    if args or kwargs.get("log_dir") or kwargs.get("logdir"):
+        original(writer, *args, **kwargs)
+        return
+    key = runs.ledger.next_key(f"SummaryWriter directory {kwargs.get('comment', '')}")
+    original(writer, **kwargs | {"log_dir": runs.ledger.get(key)})
+    with tolerating_errors(TRACKER):
+        runs.ledger.set(key, getattr(writer, "log_dir", None) or writer.logdir)
+
+
+def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+    original(writer, *args, **kwargs)
+    with tolerating_errors(TRACKER):
+        path = absolute(getattr(writer.event_writer, "_ev_writer", writer.event_writer)._file_name)
+        directory = os.path.dirname(path)
+        earlier = [each for each in runs.ledger.files(TRACKER) if os.path.dirname(each) == directory]
+        runs.ledger.add_file(TRACKER, path)
+        runs.flushes[writer] = _flush
+        runs.writers[writer] = runs.history(f"{TRACKER} {directory}", _identities_in(earlier, event_type))
+
+
+def _add_event(
+    runs: Runs, original: Method, writer: Any, event: Any, step: Any = None, *args: Any, **kwargs: Any
+) -> None:
+    with tolerating_errors(TRACKER):
+        if history := runs.writers.get(writer):
+            if event.HasField("session_log"):  # the script's ``purge_step`` hides the earlier entries
+                del runs.writers[writer]
+            elif event.summary.value and not runs.is_new(history, _identity(event, step)):
+                return
+    original(writer, event, step, *args, **kwargs)
+
+
+def _identity(event: Any, step: Any = None) -> Hashable:
+    return event.step if step is None else int(step), *(each.tag for each in event.summary.value)
+
+
+def _identities_in(paths: list[str], event_type: Any) -> Iterator[Hashable]:
+    for path in paths:
+        for record in _records_in(path):
+            if (event := event_type.FromString(record)).summary.value:
+                yield _identity(event)
+
+
+def _records_in(path: str) -> Iterator[bytes]:
+    files, path = import_module("fsspec.core").url_to_fs(path)
+    with suppress(FileNotFoundError), files.open(path, "rb") as file:
+        while len(header := file.read(HEADER.size)) == HEADER.size:
+            (length,) = HEADER.unpack(header)
+            if len(record := file.read(length + CHECKSUM_BYTES)) == length + CHECKSUM_BYTES:
+                yield record[:length]
+
+
+def _flush(writer: Any) -> None:
+    queue = getattr(writer.event_writer, "_event_queue", None)  # tensorboardX does not flush its queue
+    deadline = time.monotonic() + DRAIN_TIMEOUT_S
+    while queue is not None and queue.qsize() and time.monotonic() < deadline:
+        time.sleep(0.001)
+    with suppress(OSError):  # the script has closed the writer, or gets this error itself
+        writer.flush()

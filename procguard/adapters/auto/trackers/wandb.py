@@ -1,0 +1,130 @@
+"""Continues the runs of Weights & Biases, whether a framework or the script calls ``wandb.init``."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import math
+import os
+import time
+from collections.abc import Hashable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from procguard.adapters.auto.trackers import wandb_files
+from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.adapters.auto.trackers.runs import Runs
+from procguard.adapters.auto.trackers.scope import Method, scope
+
+TRACKER, RESUMED_CONFIGS = "wandb", "wandb configs"
+FRAMEWORK_STEPS = ("trainer/global_step", "train/global_step")
+"""Lightning and Transformers log their step under these names. wandb's own ``_step`` counts rows."""
+
+
+class _Call(NamedTuple):
+    """One call of ``log``, in the journal. ``row`` is its ``_step``. ``values`` lacks media and tables."""
+
+    identity: str
+    row: int
+    commit: bool
+    values: dict[str, Any]
+
+
+def patch_init(module: Any) -> None:
+    if hasattr(module, "init"):  # without the library, a directory of runs can be imported under this name
+        scope.patch(module, "init", _init)
+        scope.patch(module.Config, "_sanitize", _allow_config_change)
+
+
+def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
+    run, key = None, ""
+    with tolerating_errors("the job's earlier wandb run"):  # it may have been deleted
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        key = runs.ledger.next_key(f"{TRACKER} run {arguments.get('project')}/{arguments.get('job_type')}")
+        earlier = runs.ledger.get(key)
+        if earlier and _chosen_id(arguments) in (None, earlier):
+            for name in ("fork_from", "resume_from"):  # the first process has done that
+                arguments.pop(name, None)
+            run = original(**{**arguments, "id": earlier, "resume": "allow"})
+            runs.followers.setdefault(RESUMED_CONFIGS, []).append(run.config)
+    if run is None:
+        run = original(*args, **kwargs)
+    with tolerating_errors(TRACKER):
+        if key and not run.disabled:
+            runs.ledger.set(key, run.id)
+            if "_log" not in vars(run):  # ``init`` may return the active run
+                run._log = _Run(runs, run).log
+    return run
+
+
+def _chosen_id(arguments: Mapping[str, Any]) -> Any:
+    settings = arguments.get("settings")
+    in_settings = settings.get("run_id") if isinstance(settings, dict) else getattr(settings, "run_id", None)
+    return arguments.get("id") or in_settings or os.environ.get("WANDB_RUN_ID") or None
+
+
+def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, **kwargs: Any) -> Any:
+    """A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes."""
+    if any(config is each for each in runs.followers.get(RESUMED_CONFIGS, ())):
+        args, kwargs = args[:2], kwargs | {"allow_val_change": True}
+    return original(config, *args, **kwargs)
+
+
+class _Run:
+    """The constructor sends the rows that wandb had not yet stored when the last process failed."""
+
+    def __init__(self, runs: Runs, run: Any) -> None:
+        key = f"{TRACKER} {run.id}"
+        self._runs, self._log = runs, run._log
+        self._journal, self._is_row_open = runs.ledger.journal(key), False
+        self._row = self._continue_offline(key, run) if run.offline else int(run.step)
+        lost: list[_Call] = []
+        self._history = runs.history(key, self._read_journal(lost))
+        for call in lost:
+            self._log(call.values, step=call.row, commit=call.commit)
+            self._advance(call)
+
+    def _continue_offline(self, key: str, run: Any) -> int:
+        """Each process writes a file of its own, whose rows would begin at 0 again."""
+        row = 0
+        if earlier := self._runs.ledger.get(key):
+            row = max(earlier["first_row"], wandb_files.next_step(earlier["file"]))
+        self._runs.ledger.set(key, {"file": os.path.abspath(run.settings.sync_file), "first_row": row})
+        if row:
+            self._log({}, step=row, commit=False)
+        return row
+
+    def _read_journal(self, lost: list[_Call]) -> Iterator[Hashable]:
+        for call in map(_Call._make, self._journal):
+            if call.row >= self._row:
+                lost.append(call)
+            yield call.identity
+
+    def log(self, data: Any, step: Any = None, commit: bool | None = None) -> None:
+        with tolerating_errors(TRACKER):
+            if isinstance(data, Mapping) and (data or self._is_row_open) and scope.runs() is self._runs:
+                values = {"_timestamp": time.time()} | _plain_values(data)
+                steps = [step, *map(values.get, FRAMEWORK_STEPS)]
+                identity = hashlib.blake2b(repr([steps, sorted(data)]).encode(), digest_size=8).hexdigest()
+                if not self._runs.is_new(self._history, identity):
+                    return
+                row = self._row if step is None else int(step)
+                call = _Call(identity, row, step is None if commit is None else bool(commit), values)
+                self._advance(call)
+                self._journal.extend([call])
+        self._log(data, step=step, commit=commit)
+
+    def _advance(self, call: _Call) -> None:
+        if call.row >= self._row:  # wandb ignores an earlier step
+            self._row, self._is_row_open = call.row + call.commit, not call.commit
+
+
+def _plain_values(data: Mapping[Any, Any]) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for name, each in data.items():
+        is_number = hasattr(each, "item") and hasattr(each, "shape") and math.prod(each.shape) == 1
+        value = each.item() if is_number else each
+        if isinstance(value, Mapping):
+            values[str(name)] = _plain_values(value)
+        elif isinstance(value, (int, float, str)):
+            values[str(name)] = value
+    return values

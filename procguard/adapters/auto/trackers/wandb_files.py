@@ -1,0 +1,39 @@
+"""Reads the ``.wandb`` file of an offline run, which has the block format of LevelDB's log."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
+
+BLOCK_BYTES, FILE_HEADER_BYTES = 32 << 10, 7
+CHUNK_HEADER = struct.Struct("<4xHB")
+WHOLE, LAST = 1, 4
+"""The kinds of chunks that end a record."""
+
+
+def next_step(path: str) -> int:
+    """Return the ``_step`` after the file's last row, or 0 if it has no rows or does not exist."""
+    record_type, step = import_module("wandb.proto.wandb_internal_pb2").Record, 0
+    for record in map(record_type.FromString, records_in(path)):
+        if record.HasField("history"):
+            step = max(step, record.history.step.num) + 1
+    return step
+
+
+def records_in(path: str) -> Iterator[bytes]:
+    """Yield the complete records. After a kill, the file may end within one."""
+    with suppress(FileNotFoundError), open(path, "rb") as file:
+        offset, record = FILE_HEADER_BYTES, b""
+        while block := file.read(BLOCK_BYTES):
+            while offset + CHUNK_HEADER.size <= len(block):
+                length, kind = CHUNK_HEADER.unpack_from(block, offset)
+                offset += CHUNK_HEADER.size + length
+                if offset > len(block):
+                    return
+                record += block[offset - length : offset]
+                if kind in (WHOLE, LAST):
+                    yield record
+                    record = b""
+            offset = 0

@@ -1,0 +1,125 @@
+"""Which entries count as repeated, and what the ledger remembers. Each ``Runs`` stands for a new process."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.auto.trackers import wandb
+from procguard.adapters.auto.trackers.journal import Journal
+from procguard.adapters.auto.trackers.ledger import DIRECTORY, Ledger
+from procguard.adapters.auto.trackers.runs import Runs
+from procguard.adapters.auto.trackers.scope import scope
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Job
+from procguard.snapshots.owners import claim
+
+
+def new_entries(directory, earlier, position, logged):
+    runs = Runs(directory)
+    runs.ledger.set("run", "id")
+    history = runs.history("run", earlier)
+    with runs.following(Training({}, 0)):
+        runs.load({"positions": {"run": position}})
+        return "".join(each for each in logged if runs.is_new(history, each))
+
+
+def add_checkpoint(directory, step):
+    (path := CheckpointDirectory(directory).dir_of(step)).mkdir()
+    return path
+
+
+@pytest.mark.parametrize(
+    ("earlier", "position", "logged", "new"),
+    [
+        ("abcd", 2, "cdef", "ef"),
+        ("abcd", 2, "dxce", "xe"),
+        ("aaaa", 3, "aaa", "aa"),
+        ("abab", 4, "ab", "ab"),
+        ("", 5, "aa", "aa"),
+    ],
+)
+def test_only_entries_after_the_snapshot_count_as_repeated(tmp_path, earlier, position, logged, new):
+    assert new_entries(tmp_path, earlier, position, logged) == new
+
+
+def test_steps_are_logged_again_once_after_the_user_has_gone_back(tmp_path):
+    _, newest = add_checkpoint(tmp_path, 1), add_checkpoint(tmp_path, 3)
+    assert new_entries(tmp_path, "", 0, "abc") == "abc"
+    newest.rmdir()
+    assert new_entries(tmp_path, "abc", 1, "b") == "b"
+    assert new_entries(tmp_path, "abcb", 1, "bc") == "c"
+
+
+def test_a_job_whose_checkpoints_were_all_deleted_begins_new_runs(tmp_path):
+    checkpoint = add_checkpoint(tmp_path, 1)
+    new_entries(tmp_path, "", 0, "a")
+    assert Ledger(tmp_path).get("run") == "id"
+    checkpoint.rmdir()
+    assert Ledger(tmp_path).get("run") is None
+
+
+def test_a_second_job_does_not_touch_the_runs_of_the_directorys_running_job(tmp_path):
+    Ledger(tmp_path).set("run", "first")
+    with closing(claim(tmp_path, Job("running", ("elsewhere",)))):
+        assert Ledger(tmp_path).first_value("run", "second") == "second"
+    assert Ledger(tmp_path).get("run") == "first"
+
+
+def test_a_job_without_trackers_writes_nothing(tmp_path):
+    with (runs := Runs(tmp_path)).following(Training({}, 0)):
+        runs.save()
+    runs.script_ended()
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("name", [DIRECTORY, f"{DIRECTORY}/rank-0.json"])
+def test_an_unusable_ledger_causes_one_warning(tmp_path, caplog, name):
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("damaged")
+    assert new_entries(tmp_path, "", 0, "ab") == "ab"
+    assert [each.levelno for each in caplog.records] == [logging.WARNING]
+
+
+def test_a_journal_continues_after_an_interrupted_write(tmp_path):
+    (journal := Journal(path := tmp_path / "journal")).extend([[1], [2, 2]])
+    path.write_bytes(path.read_bytes()[:-2])
+    journal.extend([[3]])
+    assert list(journal) == [[1], [3]]
+
+
+@contextmanager
+def online_run(directory, rows, position):
+    """A stand-in for an online wandb run, whose server has received ``rows``."""
+
+    def init(id=None, resume=None):
+        assert (id, resume) == (("first", "allow") if rows else (None, None))
+        run = SimpleNamespace(id="first", step=len(rows), offline=False, disabled=False, config={})
+        return type("Run", (), vars(run) | {"_log": lambda _, data, **__: rows.append(data["loss"])})()
+
+    library = SimpleNamespace(init=init, Config=SimpleNamespace(_sanitize=print))
+    wandb.patch_init(library)
+    scope.enable({"checkpoint_dir": directory})
+    try:
+        with scope.following(Training({}, 0)):
+            scope.runs().load({"positions": {"wandb first": position}})
+            yield library.init()
+    finally:
+        scope.disable()
+
+
+@pytest.mark.parametrize("received", [1, 4, 5])
+def test_an_online_wandb_run_gets_the_rows_that_its_server_lacks(tmp_path, received):
+    rows = []
+    with online_run(tmp_path, rows, 0) as run:
+        for step in range(5):
+            run._log({"loss": step})
+    del rows[received:]
+    with online_run(tmp_path, rows, 3) as run:
+        for step in range(3, 7):
+            run._log({"loss": step})
+    assert rows == list(range(7))
