@@ -135,7 +135,8 @@ class _Patches:
             return original_fit(trainer, *args, **kwargs)
 
         kind.__init__, kind.fit = initialize, fit
-        kind._run = self._followed(kind._run, "lightning")
+        if hasattr(kind, "_run"):  # otherwise ``initialize`` rejects this version
+            kind._run = self._followed(kind._run, "lightning")
 
     def _is_one_world(self) -> bool:
         return self.options is not None and self.mode.is_one_world
@@ -144,6 +145,7 @@ class _Patches:
         from procguard.adapters.torch.state.data.other_loaders import watch_loaders
 
         watch_loaders()  # the script may evaluate before it trains
+        _one_world("edits.fingerprints").note_seed()
         self._report("")
 
     def _followed(self, original: Any, framework: str) -> Any:
