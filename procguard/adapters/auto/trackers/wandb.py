@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import hashlib
 import inspect
 import math
@@ -69,16 +70,39 @@ def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, 
     return original(config, *args, **kwargs)
 
 
+class _Axes:
+    """wandb adds a custom x-axis's last value to each row that lacks it. A new process does not know that."""
+
+    def __init__(self, run: Any) -> None:
+        self.last_values: dict[str, Any] = {}
+        self._by_pattern: dict[str, str] = {}
+        self._publish, run._metric_callback = run._metric_callback, self._define
+
+    def _define(self, metric: Any) -> None:
+        self._publish(metric)
+        with tolerating_errors(TRACKER):
+            if metric.step_metric and metric.options.step_sync:
+                self._by_pattern[metric.glob_name or metric.name] = metric.step_metric
+
+    def missing_from(self, data: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            axis: self.last_values.get(axis, 0)
+            for pattern, axis in self._by_pattern.items()
+            if axis not in data and fnmatch.filter(data, pattern)
+        }
+
+
 class _Run:
     """The constructor sends the rows that wandb had not yet stored when the last process failed."""
 
     def __init__(self, runs: Runs, run: Any) -> None:
         key = f"{TRACKER} {run.id}"
-        self._runs, self._log = runs, run._log
+        self._runs, self._log, self._axes = runs, run._log, _Axes(run)
         self._journal, self._is_row_open = runs.ledger.journal(key), False
         self._row = self._continue_offline(key, run) if run.offline else int(run.step)
         lost: list[_Call] = []
         self._history = runs.history(key, self._read_journal(lost))
+        self._is_continued = self._history.length > 0
         for call in lost:
             self._log(call.values, step=call.row, commit=call.commit)
             self._advance(call)
@@ -97,6 +121,7 @@ class _Run:
         for call in map(_Call._make, self._journal):
             if call.row >= self._row:
                 lost.append(call)
+            self._axes.last_values |= call.values
             yield call.identity
 
     def log(self, data: Any, step: Any = None, commit: bool | None = None) -> None:
@@ -107,6 +132,10 @@ class _Run:
                 identity = hashlib.blake2b(repr([steps, sorted(data)]).encode(), digest_size=8).hexdigest()
                 if not self._runs.is_new(self._history, identity):
                     return
+                values |= (axes := self._axes.missing_from(data))
+                self._axes.last_values |= values
+                if self._is_continued:
+                    data = {**data, **axes}
                 row = self._row if step is None else int(step)
                 call = _Call(identity, row, step is None if commit is None else bool(commit), values)
                 self._advance(call)

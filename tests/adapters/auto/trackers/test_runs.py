@@ -99,6 +99,7 @@ def online_run(directory, rows, position):
     def init(id=None, resume=None):
         assert (id, resume) == (("first", "allow") if rows else (None, None))
         run = SimpleNamespace(id="first", step=len(rows), offline=False, disabled=False, config={})
+        run._metric_callback = None
         return type("Run", (), vars(run) | {"_log": lambda _, data, **__: rows.append(data["loss"])})()
 
     library = SimpleNamespace(init=init, Config=SimpleNamespace(_sanitize=print))
