@@ -216,12 +216,16 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
 # Some packages have directories of their own, because the frameworks import them wherever they are installed.
+# Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
 		trl peft sentence-transformers 'jsonargparse[signatures]' \
 		hjson py-cpuinfo einops msgpack ninja --editable '.[bucket,dev,lightning,transformers,torchft]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
+	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/transformers-4/site-packages \
+		transformers==4.57.6 'tokenizers==0.22.*' 'huggingface_hub==0.36.*' peft==0.17.1 datasets==4.4.1
+	$(BIN)/python $(PIP_INSTALL) --upgrade --target $(VENV)/trackers wandb==0.32.0 mlflow-skinny==3.19.0
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/quantization bitsandbytes==0.51.0 torchao==0.18.0
 	touch $@
 

@@ -29,7 +29,7 @@ def script():
 
 def test_a_loop_that_fetches_ahead_resumes_exactly_with_its_variables(tmp_path, monkeypatch):
     monkeypatch.setenv("PROCGUARD_CHECKPOINT_DIR", str(tmp_path))
-    (recipe,) = (each for each in code_blocks("docs/guides/engines.md", "python") if "Variables" in each)
+    (recipe,) = (each for each in code_blocks("docs/guides/engines.md", "python") if "best_loss" in each)
     for steps in (3, 6):
         names = vars(script()) | {"STEPS": steps, "Checkpointer": Checkpointer, "math": math, "types": types}
         exec(recipe, names)

@@ -88,12 +88,16 @@ class ModeChoice:
     @contextmanager
     def next_training(self) -> Iterator[Training | None]:
         """Yield None if the training is not saved."""
+        from procguard.snapshots.server.client import announce_directory
+
         if self.directory is None:
             _log.warning("ProcGuard auto-prepare saves nothing, and cannot resume; add --checkpoint-dir")
         if self.directory is None or self._is_training:  # a callback may train a model of its own
             yield None
             return
-        options = self._options | {"checkpoint_dir": str(self._directory_of(self._completed + 1))}
+        # The launcher would otherwise take the updates of a learning rate finder for unprotected training.
+        announce_directory(directory := self._directory_of(self._completed + 1))
+        options = self._options | {"checkpoint_dir": str(directory)}
         self._is_training = self._was_interrupted = True
         try:
             yield (training := Training(options, self._steps))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
+from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any, TypedDict
@@ -159,9 +160,13 @@ class _Loop:
         original()
         trainer = self._trainer
         require_hooks(trainer, FETCHER_HOOKS)
+        excluded = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
+        # LightningCLI's callback holds its parser, which has no training state.
+        members = [member for each in trainer.callbacks for member in vars(each).values()]
+        excluded += [each for each in members if isinstance(each, ArgumentParser)]
         objects = ScriptObjects(
             self._roots,
-            excluded=[*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers],
+            excluded=excluded,
             data=("datamodule",),
             # A logger chooses a new directory after a restart, in which the best checkpoints would not be.
             always=[(each, "dirpath") for each in trainer.checkpoint_callbacks],
