@@ -34,6 +34,8 @@ EXTRAS = {
 }
 PINS = {"oldest": [], "one-world": ["--without-replicas"]}
 """The options of ``.ci/oldest.py``, for the environments that are pinned."""
+UNDECLARED = {"one-world": ["setuptools<80"]}
+"""Lightning 2.2 imports ``pkg_resources``, but does not depend on a package that has it."""
 TESTS = {
     "oldest": [
         "tests/environments/training.py",
@@ -105,7 +107,7 @@ def install(directory, names):
         for name in names:
             create_python(directory / name)
             bounds = ["--constraint", pins[name]] if name in pins else []
-            packages = f"{wheel}[{','.join(EXTRAS[name])}]", *TEST_TOOLS
+            packages = f"{wheel}[{','.join(EXTRAS[name])}]", *TEST_TOOLS, *UNDECLARED.get(name, ())
             python = directory / name / "bin/python"
             installations.append(
                 pool.submit(run, *uv, "pip", "install", "--python", python, *bounds, *packages)
