@@ -48,6 +48,8 @@ _DIFFERENCES = {
 class Update(msgspec.Struct, frozen=True):
     """One call of ``optimizer.step``. The bytes are float32 samples of the same elements."""
 
+    optimizer: int
+    """Its index among the job's optimizers, or -1 for another."""
     rng: int
     rates: bytes
     before: bytes
@@ -87,7 +89,8 @@ class Comparison:
 
 def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Comparison:
     result = Comparison(is_whole_step=first.next_rates is not None)
-    for name, distance in _distances(first, repeat):
+    distances = list(_distances(first, repeat))
+    for name, distance in distances:
         if not distance:
             result.equal.append(name)
         elif name in (GRADIENTS, UPDATE) and distance <= tolerance:
@@ -99,7 +102,7 @@ def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Compar
     excused = set()
     if GRADIENTS not in result.different and UPDATE not in result.different:
         excused.add(RNG)  # a logger may draw random numbers
-    if GRADIENTS in result.uncertain:  # a corrupt batch may have spoiled them
+    if any(math.isnan(distance) for _, distance in distances):  # a corrupt batch may have spoiled the step
         excused.add(DATA)
     if first.has_raised and not first.updates:
         excused.add(DATA)
@@ -110,11 +113,15 @@ def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Compar
 
 
 def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, float]]:
-    """Yield the relative difference of each thing that both have recorded."""
+    """Yield the relative difference of each thing that both have recorded, or NaN if it is spoiled."""
     for old_batch, new_batch in zip(first.batches, repeat.batches, strict=False):
         yield DATA, old_batch != new_batch
     is_exact = True
     for old, new in zip(first.updates, repeat.updates, strict=False):
+        # If the fault made a loss scaler skip an update, the rest of the step cannot be compared.
+        if old.optimizer != new.optimizer or (old.before == old.after and new.before != new.after):
+            yield UPDATE, math.inf if len(repeat.updates) < len(first.updates) else math.nan
+            return
         if old.rates:
             yield RATES, old.rates != new.rates
         # An optimizer such as Adam can turn the smallest difference of a gradient into a large one.
@@ -125,8 +132,9 @@ def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, f
                 break
     if len(repeat.updates) < len(first.updates):
         yield UPDATE, math.inf
-    # If the fault made a loss scaler skip an update, the scheduler may have skipped its step too.
-    if first.next_rates and len(repeat.updates) == len(first.updates):
+    elif len(repeat.updates) > len(first.updates) and first.next_rates is not None:
+        yield UPDATE, math.nan
+    elif first.next_rates:
         yield RATES, first.next_rates != repeat.next_rates
 
 

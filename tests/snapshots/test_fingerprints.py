@@ -18,7 +18,7 @@ from procguard.snapshots.fingerprints import (
 
 def step(batch=1, gradient=1.0):
     values = (array("f", [each]).tobytes() for each in (0.1, 0.0, gradient, -gradient))
-    return Fingerprint("s", [batch], [Update(7, *values)], b"rate")
+    return Fingerprint("s", [batch], [Update(0, 7, *values)], b"rate")
 
 
 def line_for(*pairs, tolerance=0.05):

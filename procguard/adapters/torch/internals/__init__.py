@@ -50,6 +50,8 @@ scale_all = torch._foreach_mul_
 divide_all = torch._foreach_div_
 zero_all = torch._foreach_zero_
 norms_of_all = torch._foreach_norm
+outside_of_dynamo = torch._disable_dynamo
+"""Like ``torch.compiler.disable``, but imports Dynamo only when the function is called."""
 referrers = gc.get_referrers
 current_backward = torch._C._current_graph_task_id
 """Returns the ID of the innermost running backward pass, or -1."""

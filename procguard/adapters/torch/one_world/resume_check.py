@@ -64,7 +64,7 @@ class ResumeCheck:
     def step_ended(self) -> None:
         """Call on all ranks, after ``Snapshotter.step_ended``."""
         if (recorder := self._recorder) is not None:
-            recorder.step_ended(self._optimizers)
+            recorder.step_ended()
             if (resume := self._resume) is not None:
                 self._resume = None
                 self._report(resume, recorder)
@@ -111,7 +111,7 @@ class ResumeCheck:
             console.show(line)
 
     def _record(self, saved: Saved) -> None:
-        self._recorder = StepRecorder(saved.name, partial(self._store, saved))
+        self._recorder = StepRecorder(saved.name, self._optimizers, partial(self._store, saved))
 
     def _store(self, saved: Saved, fingerprint: Fingerprint) -> None:
         content = encode(fingerprint)

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
 from procguard.adapters.torch.checkpointing.protection import RestoreCheck
 from procguard.adapters.torch.checkpointing.reader import Reader
@@ -279,11 +280,13 @@ class _Updates:
         for hook in self._hooks:
             hook.remove()
 
+    @internals.outside_of_dynamo
     def _before_update(self, *_: Any) -> None:
         self._snapshots.wait()
         self._settings.report()
         self.is_unsaved = True
 
+    @internals.outside_of_dynamo
     def _before_any_update(self, optimizer: Any, *_: Any) -> None:
         """Also wait in optimizers that were not passed, because the changes of a fused one are invisible."""
         self.is_unsaved |= not self.are_visible

@@ -11,14 +11,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import is_dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
+from procguard.adapters.torch.checkpointing.capture import PLAIN_TENSOR_TYPES
 from procguard.adapters.torch.state import rng
-from procguard.adapters.torch.state.signatures import is_dense
 from procguard.arrays.dtensors import local
 from procguard.snapshots.fingerprints import Fingerprint, Update
 
@@ -26,6 +27,9 @@ from procguard.snapshots.fingerprints import Fingerprint, Update
 BATCHES_MAX, UPDATES_MAX, RATES_MAX = 2, 2, 32
 TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 256, 32
 LEAVES_MAX, DEPTH_MAX = 64, 6
+DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16}
+DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
+"""``torch.cat`` can join any of these."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,13 +39,14 @@ class Sample:
 
     def __init__(self, tensors: Iterable[Any], count: int, suffix: bytes = b"") -> None:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for each in filter(_can_sample, tensors):
-            by_device.setdefault(each.device, []).append(_elements(local(each).detach(), count))
-        self._suffix = suffix
-        self._copies = [torch.cat(each).to("cpu", non_blocking=True) for each in by_device.values()]
-        self._events = [
-            torch.cuda.current_stream(device).record_event() for device in by_device if device.type == "cuda"
-        ]
+        for each in tensors:
+            if (elements := _elements(each, count)) is not None:
+                by_device.setdefault(elements.device, []).append(elements)
+        self._suffix, self._copies, self._events = suffix, [], []
+        for device, parts in by_device.items():
+            self._copies.append(torch.cat(parts).to("cpu", torch.float32, non_blocking=True))
+            if device.type == "cuda":
+                self._events.append(torch.cuda.current_stream(device).record_event())
 
     @property
     def has_arrived(self) -> bool:
@@ -63,8 +68,11 @@ class _OpenUpdate(NamedTuple):
 class StepRecorder:
     """Follows one step. A crash can come at any time, so ``store`` receives each addition."""
 
-    def __init__(self, snapshot: str, store: Callable[[Fingerprint], None]) -> None:
+    def __init__(
+        self, snapshot: str, optimizers: Sequence[Any], store: Callable[[Fingerprint], None]
+    ) -> None:
         self.fingerprint, self._store = Fingerprint(snapshot), store
+        self._optimizers = optimizers
         self._pending = deque[tuple[Callable[..., None], Sequence[Sample]]]()
         self._batches = self._updates = 0
         self._open: _OpenUpdate | None = None
@@ -95,13 +103,16 @@ class StepRecorder:
         with self._recording():
             gradients = Sample([each.grad for each in parameters], PARAMETER_ELEMENTS)
             samples = [_rates([optimizer]), before, gradients, Sample(parameters, PARAMETER_ELEMENTS)]
-            self._pending.append((partial(self._add_update, _rng_checksum()), samples))
+            index = next((index for index, each in enumerate(self._optimizers) if each is optimizer), -1)
+            self._pending.append((partial(self._add_update, index, _rng_checksum()), samples))
 
-    def step_ended(self, optimizers: Sequence[Any]) -> None:
+    def step_ended(self) -> None:
         with self._recording():
             if not self._has_ended:
                 self._has_ended, self._open = True, None
-                self._pending.append((partial(setattr, self.fingerprint, "next_rates"), [_rates(optimizers)]))
+                self._pending.append(
+                    (partial(setattr, self.fingerprint, "next_rates"), [_rates(self._optimizers)])
+                )
 
     def step_raised(self) -> None:
         if not self._has_ended:
@@ -117,7 +128,8 @@ class StepRecorder:
     @contextmanager
     def _recording(self, *, waits: bool = False) -> Iterator[None]:
         try:
-            yield
+            with torch.no_grad():
+                yield
             count = len(self._pending)
             while self._pending and (waits or all(each.has_arrived for each in self._pending[0][1])):
                 add, samples = self._pending.popleft()
@@ -133,29 +145,34 @@ class StepRecorder:
         if content:
             self.fingerprint.batches.append(zlib.crc32(content))
 
-    def _add_update(self, rng_checksum: int, *contents: bytes) -> None:
-        self.fingerprint.updates.append(Update(rng_checksum, *contents))
+    def _add_update(self, optimizer: int, rng_checksum: int, *contents: bytes) -> None:
+        self.fingerprint.updates.append(Update(optimizer, rng_checksum, *contents))
 
 
-def _can_sample(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and (value.is_cpu or value.is_cuda) and is_dense(value)
-
-
-def _elements(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    if tensor.is_complex():
-        tensor = tensor.real
+def _elements(tensor: Any, count: int) -> torch.Tensor | None:
+    """Return about ``count`` evenly spaced elements, or None if ``tensor`` has no plain data."""
+    if type(tensor) not in PLAIN_TENSOR_TYPES and type(tensor := local(tensor)) not in PLAIN_TENSOR_TYPES:
+        return None
+    if not (tensor.is_cpu or tensor.is_cuda) or tensor.dtype not in DTYPES:
+        return None
+    if tensor.layout is not torch.strided or tensor.is_nested or not tensor.data_ptr():  # FSDP frees weights
+        return None
     if not tensor.is_contiguous():  # flattening would copy all of it
         per_dimension = round(count ** (1 / tensor.dim())) + 1
-        tensor = tensor[tuple(slice(None, None, max(1, size // per_dimension)) for size in tensor.shape)]
-    stride = tensor.numel() // count | 1  # odd, so that it does not stay in one column
-    return tensor.reshape(-1)[: stride * count : stride].float()
+        slices = tuple(slice(None, None, max(1, size // per_dimension)) for size in tensor.shape)
+        tensor = tensor[slices].contiguous()
+    size = tensor.numel()
+    stride = size // count | 1  # odd, so that it does not stay in one column
+    elements: torch.Tensor = tensor.as_strided((min(count, size // stride),), (stride,))
+    return elements
 
 
 def _some_parameters(optimizer: Any) -> list[torch.Tensor]:
-    trained = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
-    if len(trained) <= TENSORS:
-        return trained
-    return [trained[index * (len(trained) - 1) // (TENSORS - 1)] for index in range(TENSORS)]
+    """Return trained parameters from all over the model, without examining each of its thousands."""
+    parameters = list(chain.from_iterable(group["params"] for group in optimizer.param_groups))
+    length = -(-len(parameters) // TENSORS) or 1
+    sections = (parameters[start : start + length] for start in range(0, len(parameters), length))
+    return [each for one in sections for each in islice(filter(attrgetter("requires_grad"), one), 1)]
 
 
 def _rates(optimizers: Sequence[Any]) -> Sample:

@@ -59,6 +59,8 @@ def resumed_step(job):
     trained = list(map(int, lines(job.directory / "steps-after-the-fault")))
     assert trained == list(range(step, EPOCHS * STEPS_PER_EPOCH))
     assert "cannot be restored" not in output and "another order" not in output, job.logs()
+    assert "matches the first attempt" in output and "differs" not in output, job.logs()
+    assert "The job is protected" in output and "unprotected" not in output, job.logs()
     return step
 
 
