@@ -190,12 +190,12 @@ class EpochLoop:
 
     @property
     def step(self) -> int:
-        self._read_engine()
+        self.poll_updates()
         return self._steps
 
     @property
     def is_step_complete(self) -> bool:
-        self._read_engine()
+        self.poll_updates()
         return self._is_step_complete
 
     def report_update(self) -> None:
@@ -203,7 +203,8 @@ class EpochLoop:
         if not self._updates.optimizers and self._engine is None:
             self._updated()
 
-    def _read_engine(self) -> None:
+    def poll_updates(self) -> None:
+        self._updates.poll()
         if self._engine is not None and self._engine.global_steps != self._engine_steps:
             self._engine_steps = self._engine.global_steps
             self._updated()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypedDict
 from weakref import WeakKeyDictionary
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from procguard.adapters.torch.model.parameter_groups import parameters_of
@@ -25,7 +26,13 @@ class Updates:
         self._indices = WeakKeyDictionary[Any, list[int]]()
         self._stepped: set[int] = set()
         self._is_between_epochs = False
+        self._compiled: list[Any] = []
         self._hook = register_optimizer_step_post_hook(self._after_step)
+
+    def poll(self) -> None:
+        """Report the updates that ran inside of ``torch.compile``."""
+        while self._compiled:
+            self._count(self._compiled.pop())
 
     def begin_batch(self) -> None:
         self._stepped.clear()
@@ -38,6 +45,12 @@ class Updates:
         self._hook.remove()
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
+        if torch.compiler.is_compiling():  # a counter would have each step compiled again
+            self._compiled.append(optimizer)
+        else:
+            self._count(optimizer)
+
+    def _count(self, optimizer: Any) -> None:
         if optimizer not in self._indices:
             trained = set(map(id, parameters_of(optimizer)))
             self._indices[optimizer] = [

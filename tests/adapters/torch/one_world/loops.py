@@ -66,11 +66,14 @@ class Loop:
 
     def train_batch(self, epoch, index, batch):
         loss = self.model(batch).square().mean() * (1 + index)
-        loss.backward()
+        self.backward(loss)
         self.update(index)
         self.reach(("batch", len(self.variables["trained"])))
         self.variables["trained"].append((epoch, index))
         return loss
+
+    def backward(self, loss):
+        loss.backward()
 
     def update(self, index):
         self.optimizer.step()
@@ -352,4 +355,17 @@ class Fabric(Loop):
         self.loader = fabric.setup_dataloaders(DataLoader(Noisy(), 2, sampler=sampler))
 
 
-LIBRARY_LOOPS = [Stateful, Accelerate, SeedableAccelerate, Fabric]
+class ScaledFabric(Loop):
+    def set_up(self):
+        library = pytest.importorskip("lightning.fabric")
+        scaler = torch.amp.GradScaler("cpu", init_scale=3.0, growth_factor=1.1, growth_interval=2)
+        self.engine = library.Fabric(
+            accelerator="cpu", plugins=library.plugins.MixedPrecision("16-mixed", "cpu", scaler)
+        )
+        self.model, self.optimizer = self.engine.setup(self.model, self.optimizer)
+
+    def backward(self, loss):
+        self.engine.backward(loss)
+
+
+LIBRARY_LOOPS = [Stateful, Accelerate, SeedableAccelerate, Fabric, ScaledFabric]

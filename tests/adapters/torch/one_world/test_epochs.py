@@ -15,6 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer
+from procguard.adapters.torch.state import wrappers
 from procguard.errors import UsageError
 from tests.adapters.torch.one_world import loops
 from tests.adapters.torch.one_world.loops import Loop
@@ -176,6 +177,37 @@ def test_a_loop_over_another_loader_is_saved_between_epochs_with_a_warning(tmp_p
         loop.run(loop.saver.epochs(EPOCHS))
     assert "follow()" in caplog.text
     assert finish(Unfollowed, tmp_path) == plain_result(Unfollowed)
+
+
+@pytest.mark.slow
+def test_a_compiled_update_ends_its_step_and_is_not_compiled_again(tmp_path):
+    loop, compiled_at = saved(Loop, tmp_path), []
+
+    def backend(graph, inputs):
+        compiled_at.append(len(loop.variables["trained"]))
+        return graph
+
+    loop.update = torch.compile(lambda index: loop.optimizer.step(), backend=backend)
+    loop.run(loop.saver.epochs(1))
+    assert loop.saver.step == 5
+    assert max(compiled_at) < 3
+
+
+@pytest.mark.integration
+def test_a_directory_with_the_names_of_fabrics_wrapper_is_resumed(tmp_path, monkeypatch):
+    """Release 13b36b59 did not look inside the wrappers."""
+    first, second = (loops.Fabric(lambda place: None) for _ in range(2))
+    with monkeypatch.context() as patches:
+        patches.setattr(wrappers, "inner_model", lambda model: model)
+        patches.setattr(wrappers, "inner_optimizer", lambda optimizer: optimizer)
+        with Checkpointer(tmp_path, first.model, first.optimizer) as saver:
+            first.train(0)
+            saver.end_step()
+    Checkpointer(tmp_path, second.model, second.optimizer).close()
+    saved_state, loaded = (
+        [each.model.state_dict(), each.optimizer.state_dict()["state"]] for each in (first, second)
+    )
+    torch.testing.assert_close(loaded, saved_state, rtol=0, atol=0)
 
 
 def test_misuse_is_rejected(tmp_path):

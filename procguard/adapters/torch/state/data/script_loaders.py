@@ -28,6 +28,9 @@ class Loop(Protocol):
     def is_step_complete(self) -> bool:
         """Whether an update has followed the leader's latest training batch, and its step has not ended."""
 
+    def poll_updates(self) -> None:
+        """Call ``ScriptLoaders.updated`` for an update that could not report itself."""
+
     def is_evaluating(self) -> bool: ...
 
     def end_step(self) -> None: ...
@@ -116,12 +119,15 @@ class ScriptLoaders:
         return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
 
     def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
+        if threading.get_ident() != self._thread:
+            return owner.iterate()
+        self._loop.poll_updates()
         previous, leader = owner.latest, self._leader()
         if (restored := self._unclaimed.pop(owner, None)) is not None and leader is not None:
             return restored
         has_trained = previous is not None and previous.has_trained
         is_nested = previous and has_trained and owner is leader and previous.fetched != owner.length
-        if is_nested or threading.get_ident() != self._thread:
+        if is_nested:
             return owner.iterate()
         if owner in self._by_first_request and not has_trained:
             self._by_first_request.remove(owner)
@@ -145,6 +151,7 @@ class ScriptLoaders:
             if batches.source is None:
                 batches.source = owner.iterate()
             return batches.held.popleft() if batches.held else next(batches.source)
+        self._loop.poll_updates()
         if self.saved is not None and self._permanent is not None:
             self._approach_position(self.saved, owner, state)
         if batches.source is None:
