@@ -88,11 +88,11 @@ def _plain_tensors(tensor: Any) -> list[torch.Tensor]:
 
 def describe_dataset(dataset: Any) -> str:
     """Samples are read only where that runs none of the script's code, which could draw random numbers."""
-    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+    if issubclass(type(dataset), IterableDataset) or not hasattr(type(dataset), "__len__"):
         return "a stream"
     if type(dataset) in (list, tuple, TensorDataset):
         samples = [dataset[index] for index in _spread(range(len(dataset)), SAMPLES_MAX)]
-    elif isinstance(dataset, getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ())):
+    elif _is_arrow_dataset(dataset):
         table = dataset.data
         samples = [table.slice(index, 1).to_pydict() for index in _spread(range(len(table)), SAMPLES_MAX)]
     else:
@@ -104,6 +104,10 @@ def describe_dataset(dataset: Any) -> str:
         for each in leaves
     )
     return f"{len(dataset)} samples with checksum {checksum % 2**32:08x}"
+
+
+def _is_arrow_dataset(dataset: Any) -> bool:
+    return isinstance(dataset, getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ()))
 
 
 def _spread(items: Sequence[Any], limit: int) -> list[Any]:
