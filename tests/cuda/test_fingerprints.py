@@ -13,13 +13,13 @@ def recorded(device):
     weight = torch.nn.Parameter(torch.arange(1000.0).to(device))
     weight.grad, batch = torch.ones_like(weight), torch.arange(500).to(device)
     optimizer = torch.optim.SGD([weight], 0.5, foreach=False)
-    recorder, before = StepRecorder("s", [optimizer], lambda _: None), variable("host_syncs").value
+    recorder, before = StepRecorder("s", [optimizer], lambda _: None), variable("host_synchronizations").value
     recorder.batch_fetched(batch)
     recorder.before_update(optimizer)
     optimizer.step()
     recorder.after_update(optimizer)
     recorder.step_ended()
-    syncs = variable("host_syncs").value - before
+    syncs = variable("host_synchronizations").value - before
     recorder.flush(waits=True)
     return recorder.fingerprint, syncs
 
