@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -83,6 +84,11 @@ class Ledger:
         """Return a new key on each call. A restarted script gets the same keys in the same order."""
         self._counts[name] += 1
         return f"{name} #{self._counts[name]}"
+
+    def next_run_key(self, name: str) -> str:
+        """Like ``next_key``. A shell script may run several programs, each with runs of its own."""
+        program = getattr(sys.modules["__main__"], "__file__", None) or ""
+        return self.next_key(f"{name} of {os.path.basename(program)}")
 
     def get(self, key: str, default: Any = None) -> Any:
         return self._content.entries.get(key, default)

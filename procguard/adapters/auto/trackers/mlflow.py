@@ -43,7 +43,7 @@ def _create_run(
     runs: Runs, original: Method, client: Any, experiment_id: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """A script that has set a run ID does not get here."""
-    key = runs.ledger.next_key(f"{TRACKER} run in experiment {experiment_id}")
+    key = runs.ledger.next_run_key(f"{TRACKER} run in experiment {experiment_id}")
     with tolerating_errors("the job's earlier MLflow run"):
         earlier = runs.ledger.get(key)
         if earlier and client.get_run(earlier["id"]).info.lifecycle_stage == "active":

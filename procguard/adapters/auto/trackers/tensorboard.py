@@ -44,7 +44,7 @@ def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: An
     if args or kwargs.get("log_dir") or kwargs.get("logdir"):
         original(writer, *args, **kwargs)
         return
-    key = runs.ledger.next_key(f"SummaryWriter directory {kwargs.get('comment', '')}")
+    key = runs.ledger.next_run_key(f"SummaryWriter directory {kwargs.get('comment', '')}")
     original(writer, **kwargs | {"log_dir": runs.ledger.get(key)})
     with tolerating_errors(TRACKER):
         runs.ledger.set(key, getattr(writer, "log_dir", None) or writer.logdir)

@@ -40,7 +40,9 @@ def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
     run, key = None, ""
     with tolerating_errors("the job's earlier wandb run"):  # it may have been deleted
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
-        key = runs.ledger.next_key(f"{TRACKER} run {arguments.get('project')}/{arguments.get('job_type')}")
+        key = runs.ledger.next_run_key(
+            f"{TRACKER} run {arguments.get('project')}/{arguments.get('job_type')}"
+        )
         earlier = runs.ledger.get(key)
         if earlier and _chosen_id(arguments) in (None, earlier):
             for name in ("fork_from", "resume_from"):  # the first process has done that

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
@@ -68,6 +69,15 @@ def test_a_second_job_does_not_touch_the_runs_of_the_directorys_running_job(tmp_
     with closing(claim(tmp_path, Job("running", ("elsewhere",)))):
         assert Ledger(tmp_path).first_value("run", "second") == "second"
     assert Ledger(tmp_path).get("run") == "first"
+
+
+def test_each_program_of_a_shell_script_has_its_own_runs(tmp_path, monkeypatch):
+    found = []
+    for process, program in enumerate(["prepare.py", "train.py"] * 2):
+        monkeypatch.setattr(sys.modules["__main__"], "__file__", program, raising=False)
+        ledger = Ledger(tmp_path)
+        found.append(ledger.first_value(ledger.next_run_key("run"), process))
+    assert found == [0, 1, 0, 1]
 
 
 def test_a_job_without_trackers_writes_nothing(tmp_path):
