@@ -97,6 +97,7 @@ def reported(caplog):
     """Return the parts of the message about the old values that stay, and about the new ones that apply."""
     assert "cannot be restored" not in caplog.text
     (message,) = [each for each in caplog.messages if "script has changed" in each] or [""]
+    assert "\n" not in message, "the console would escape it"
     caplog.clear()
     return message.partition("new values")[::2]
 

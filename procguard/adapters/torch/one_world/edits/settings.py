@@ -71,22 +71,22 @@ class TrainerScriptSettings(ScriptSettings):
         ]
         if not (applied or overridden):
             return
-        lines = ["The script has changed since this job was saved."]
+        sentences = ["The script has changed since this job was saved."]
         if overridden:
-            lines += ["The checkpoint overrides these changes, so the job keeps the old values:"]
-            lines += self._listed(saved, overridden)
+            changes = self._listed(saved, overridden)
+            sentences += [f"The checkpoint overrides these changes, so the old values stay: {changes}."]
         if applied:
-            lines += ["The job continues with the new values of these:", *self._listed(saved, applied)]
-        lines += ["To start over with all changes, choose another --checkpoint-dir."]
+            sentences += [f"These new values apply: {self._listed(saved, applied)}."]
+        sentences += ["To start over with all changes, choose another --checkpoint-dir."]
         if any("optimizer" in name or "scheduler" in name for name in overridden):
-            lines += [
+            sentences += [
                 "To change the optimizer or the schedule of this job, assign the values in a callback's "
                 f'{self._terms.step_hook}. See "Run an edited script" in docs/guides/unchanged-scripts.md.'
             ]
-        _log.warning("%s", "\n".join(lines))
+        _log.warning("%s", " ".join(sentences))
 
-    def _listed(self, saved: Mapping[str, str], names: list[str]) -> list[str]:
-        return list(dict.fromkeys(f"  - {self._describe(name, saved[name])}" for name in names))
+    def _listed(self, saved: Mapping[str, str], names: list[str]) -> str:
+        return "; ".join(dict.fromkeys(self._describe(name, saved[name]) for name in names))
 
     def _describe(self, name: str, saved: str) -> str:
         own = self._own[name]
