@@ -89,7 +89,7 @@ def test_kills_before_and_after_the_first_snapshot_and_a_preemption_leave_no_tra
     check_faults(Experiment(job, server, features), "SIGKILL:4 SIGKILL:8 SIGTERM:10")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.chaos
 @pytest.mark.parametrize("faults", ["", "SIGKILL:end", "SIGKILL:10 SIGTERM:6 SIGKILL:8"])
 @pytest.mark.parametrize("features", ["pytorch_lightning", "transformers own id"])
 def test_the_records_equal_those_of_a_plain_job(job, server, features, faults):
