@@ -23,12 +23,12 @@ from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.epochs import EpochLoop
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
 from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
-from procguard.adapters.torch.state import wrappers
 from procguard.adapters.torch.state.engines import DeepSpeedState, engine_state, unwrapped
-from procguard.adapters.torch.state.forgotten import ForgottenState
 from procguard.adapters.torch.state.job import JobState, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
-from procguard.adapters.torch.state.variables import has_state_dict, is_plain
+from procguard.adapters.torch.state.script import wrappers
+from procguard.adapters.torch.state.script.forgotten import ForgottenState
+from procguard.adapters.torch.state.script.variables import has_state_dict, is_plain
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.options import STOP_SIGNALS

@@ -26,11 +26,11 @@ from procguard.adapters.torch.one_world.session import Session
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
 from procguard.adapters.torch.state.data.script_loaders import ScriptLoaders
-from procguard.adapters.torch.state.forgotten import ForgottenState
 from procguard.adapters.torch.state.job import Part
-from procguard.adapters.torch.state.updates import Updates
-from procguard.adapters.torch.state.variables import generators_in
-from procguard.adapters.torch.state.wrappers import inner_scheduler
+from procguard.adapters.torch.state.script.forgotten import ForgottenState
+from procguard.adapters.torch.state.script.updates import Updates
+from procguard.adapters.torch.state.script.variables import generators_in
+from procguard.adapters.torch.state.script.wrappers import inner_scheduler
 from procguard.client.progress import report_progress
 from procguard.env import LAUNCH_DIRECTORY
 from procguard.errors import UsageError

@@ -10,6 +10,7 @@
 | RNG state | ``rng`` |
 | Data position | ``data`` |
 | Objects that the script hands over by name | ``declared`` |
+| The plain variables and waiting gradients of a hand-written loop | ``script`` |
 | All other objects of the script | ``attributes``, with ``graph``, ``objects`` and ``signatures`` |
 
 ``values`` is the value encoder, and ``object_values`` extends it for ``attributes``. ``migration`` reads the

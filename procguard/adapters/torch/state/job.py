@@ -23,10 +23,10 @@ from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.objects import Declaration, library_of
 from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
+from procguard.adapters.torch.state.script.variables import Variables, is_plain
+from procguard.adapters.torch.state.script.wrappers import inner_optimizer, rename_fabric_parameters
 from procguard.adapters.torch.state.trainable import Trainable
 from procguard.adapters.torch.state.values import tag_of
-from procguard.adapters.torch.state.variables import Variables, is_plain
-from procguard.adapters.torch.state.wrappers import inner_optimizer, rename_fabric_parameters
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath
 from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop

@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer
-from procguard.adapters.torch.state import wrappers
+from procguard.adapters.torch.state.script import wrappers
 from procguard.errors import UsageError
 from tests.adapters.torch.one_world import loops
 from tests.adapters.torch.one_world.loops import Loop

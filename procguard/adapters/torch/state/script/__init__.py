@@ -1,0 +1,7 @@
+"""The state of a script that has its own loop and a ``Checkpointer``.
+
+- ``variables``: the dictionaries, namespaces and generators that it passes.
+- ``wrappers``: the objects inside those of Accelerate and Fabric.
+- ``updates``: its optimizer steps, and the gradients that wait for one.
+- ``forgotten``: the warning about what it does not pass.
+"""
