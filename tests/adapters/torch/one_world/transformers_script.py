@@ -57,6 +57,9 @@ class MovingAverage(TrainerCallback):
             self.average.weight.data.lerp_(model.last.weight.data, 1 / self.updates)
         if "edits" in features:  # a batch that was loaded ahead, or by a worker, does not see this
             trainer.train_dataset.noise += 0.01
+        if control.should_save and transformers.__version__.startswith("4.51."):
+            # That release lacks a barrier, so a rank may look for the best checkpoint before it exists.
+            Path(f"output/checkpoint-{state.global_step}").mkdir(parents=True, exist_ok=True)
         if "unrestorable" in features:
             self.file = open(os.devnull)  # noqa: SIM115
 
