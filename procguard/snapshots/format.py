@@ -22,6 +22,8 @@ INDEX_BYTES_MAX = 2 << 30
 """The size limit of one rank's encoded ``Part``."""
 MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
+ONE_REPLICA = "a job with one replica"
+"""The name of a ``Job`` without a lighthouse."""
 
 KeyPath = tuple[str | int, ...]
 

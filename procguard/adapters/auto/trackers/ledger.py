@@ -17,7 +17,7 @@ from procguard.adapters.auto.trackers.journal import Journal
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.format import Job
+from procguard.snapshots.format import ONE_REPLICA, Job
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.system.decoding import resolved
@@ -70,7 +70,7 @@ class Ledger:
 
     def _is_in_use(self) -> bool:
         if isinstance(self._directory, Path):  # in a bucket, the check can take 15 s
-            job = Job("a job with one replica", (TrainerSettings.read().job_key or "",))
+            job = Job(ONE_REPLICA, (TrainerSettings.read().job_key or "",))
             try:
                 check_owner(self._directory, job)
             except UsageError:

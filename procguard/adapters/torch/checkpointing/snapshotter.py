@@ -50,7 +50,7 @@ from procguard.adapters.torch.state.model import ModelState
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.format import Job
+from procguard.snapshots.format import ONE_REPLICA, Job
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.schedule import OVERHEAD, Plan
 from procguard.snapshots.slots import Slot
@@ -112,7 +112,7 @@ class Snapshotter:
         self._resources = ExitStack()
         self._memory = memory = SnapshotMemory(directory, ranks, self._on_restart, self._resources)
         self._writes = writes = DiskWrites(directory, options.keep_checkpoints)
-        job = job or Job("a job with one replica", memory.job_ids)
+        job = job or Job(ONE_REPLICA, memory.job_ids)
         job = replace(job, since=ranks.gather(time.time())[0])
 
         self._claim = DirectoryClaim(directory, ranks, job, replica, writes.status)

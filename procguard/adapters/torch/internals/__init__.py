@@ -50,7 +50,7 @@ scale_all = torch._foreach_mul_
 divide_all = torch._foreach_div_
 zero_all = torch._foreach_zero_
 norms_of_all = torch._foreach_norm
-outside_of_dynamo = torch._disable_dynamo
+outside_of_dynamo: Callable[[T], T] = torch._disable_dynamo
 """Like ``torch.compiler.disable``, but imports Dynamo only when the function is called."""
 referrers = gc.get_referrers
 current_backward = torch._C._current_graph_task_id

@@ -62,7 +62,10 @@ def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Colle
     """
     indices = [index for group in state.get("param_groups", ()) for index in group["params"]]
     saved = {index: values for index, values in state.get("state", {}).items() if index not in converted}
+    groups = [list(each.param_groups) for each in optimizers_in(optimizer)]
     optimizer.load_state_dict(state)
+    for each, before in zip(optimizers_in(optimizer), groups, strict=True):
+        _reuse_groups(each.param_groups, before)
     owners = [
         (each, parameter)
         for each in optimizers_in(optimizer)
@@ -72,6 +75,15 @@ def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Colle
     for index, (owner, parameter) in zip(indices, owners, strict=False):
         if index in saved and parameter in owner.state:
             owner.state[parameter] = _with_saved_dtypes(owner.state[parameter], saved[index], parameter.dtype)
+
+
+def _reuse_groups(loaded: list[dict[str, Any]], before: list[dict[str, Any]]) -> None:
+    """A load creates new dictionaries, but the script may hold the old ones to set its learning rate."""
+    for index, (new, old) in enumerate(zip(loaded, before, strict=False)):
+        if new is not old:
+            old.clear()
+            old.update(new)
+            loaded[index] = old
 
 
 def _with_saved_dtypes(loaded: Any, saved: Any, cast: torch.dtype) -> Any:

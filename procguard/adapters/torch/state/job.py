@@ -22,7 +22,7 @@ from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, e
 from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.objects import Declaration, library_of
-from procguard.adapters.torch.state.optimizers import OtherOptimizers, divide
+from procguard.adapters.torch.state.optimizers import LooseParameters, OtherOptimizers, divide
 from procguard.adapters.torch.state.script.variables import Variables, is_plain
 from procguard.adapters.torch.state.script.wrappers import inner_optimizer, rename_fabric_parameters
 from procguard.adapters.torch.state.trainable import Trainable
@@ -110,6 +110,7 @@ class JobState:
         self._attributes = self._discover(objects)
         self._parts: dict[str, Part] = {
             "optimizers": others,
+            "loose_parameters": self._loose_parameters(named),
             "trainable": Trainable(module),
             "attributes": self._attributes,
             **(parts or {}),
@@ -124,6 +125,14 @@ class JobState:
         inner = None if model is None else unwrapped(model)
         variables = Variables(name, value, [model, inner, *self.optimizers, *self.objects.values()])
         return Declaration(variables.save, variables.load)
+
+    def _loose_parameters(self, named: list[Any]) -> LooseParameters:
+        """``named`` has the optimizers that train only the model. An engine saves its own master weights."""
+        given = [] if self.engine else [self._module, *self.optimizers, *self.objects.values()]
+        return LooseParameters(
+            [each for each in given if isinstance(each, nn.Module)],
+            [each for each in given if isinstance(each, Optimizer) and each not in named],
+        )
 
     def _discover(self, objects: ScriptObjects) -> Attributes:
         """Watch the script's objects, and whatever the saved modules and optimizers omit from their state."""

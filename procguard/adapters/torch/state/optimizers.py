@@ -9,6 +9,7 @@ from torch import nn
 
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import from_plain, to_plain
 
 
@@ -77,6 +78,40 @@ class OtherOptimizers:
                     optimizer.add_param_group({"params": [parameters[name] for name in names]})
             load_record(optimizer, saved[index])
         return [f"optimizer {index}" for index in sorted(saved.keys() ^ self._optimizers.keys())]
+
+
+class LooseParametersRecord(TypedDict):
+    by_optimizer: list[list[Any]]
+
+
+class LooseParameters:
+    """What an optimizer trains and none of ``modules`` holds, such as a learned temperature."""
+
+    record_type = LooseParametersRecord
+
+    def __init__(self, modules: list[nn.Module], optimizers: list[Any]) -> None:
+        self._modules, self._optimizers = modules, optimizers
+
+    def save(self) -> LooseParametersRecord:
+        if not self._optimizers:
+            return LooseParametersRecord(by_optimizer=[])
+        held = {id(each) for module in self._modules for each in module.parameters()}
+        return LooseParametersRecord(
+            by_optimizer=[
+                [each.detach() for each in parameters_of(one) if id(each) not in held and is_dense(each)]
+                for one in self._optimizers
+            ]
+        )
+
+    def load(self, record: LooseParametersRecord) -> list[str]:
+        lost = []
+        for live, saved in zip(self.save()["by_optimizer"], record["by_optimizer"], strict=False):
+            if [each.shape for each in live] == [each.shape for each in saved]:
+                for target, source in zip(live, saved, strict=True):
+                    target.copy_(source)
+            elif saved:
+                lost.append("an optimizer's parameters outside of the model")
+        return lost
 
 
 def record_of(optimizer: Any) -> OptimizerRecord:
