@@ -33,7 +33,8 @@ _DIFFERENCES = {
     ),
     RNG: (
         "drew other random numbers",
-        "Seed the generators before ProcGuard resumes, and draw nothing between that and the first step",
+        "Seed the generators before ProcGuard resumes. If the loop accumulates gradients by the batch index, "
+        "begin that at checkpointer.first_batch",
     ),
     GRADIENTS: (
         "computed other gradients",

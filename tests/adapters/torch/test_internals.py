@@ -62,6 +62,14 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert "_rebuild_buckets" in found.pop("internals/ddp.py")
     assert "_get_iterator" in found.pop("internals/loaders.py")
     assert "_getframe" in found.pop("internals/local_variables.py")
+    assert "_getframe" in found.pop("internals/frames.py")
+    # These are Fabric's, which the tests of epoch loops use.
+    assert found.pop("state/script/wrappers.py") <= {
+        "_FabricModule",
+        "_FabricOptimizer",
+        "_forward_module",
+        "_strategy",
+    }
     # These hold the private names of their frameworks, which test_framework_internals checks.
     front_ends = "one_world/lightning", "one_world/transformers"
     found = {name: names for name, names in found.items() if not name.startswith(front_ends)}

@@ -43,6 +43,7 @@ class Ledger:
 
     Attributes:
         was_unfinished: whether this process takes over from one that did not reach the end of the script.
+        closed: the keys of the runs that had ended by the last snapshot. A resumed script does not open them.
     """
 
     def __init__(self, directory: Location) -> None:
@@ -51,6 +52,7 @@ class Ledger:
         self._storage = storage_at(directory, RETRY_S)
         self._content, self._counts = _Content(), Counter[str]()
         self._is_writable = True
+        self.closed: set[str] = set()
         with tolerating_errors(str(directory / self._name)), suppress(FileNotFoundError):
             content = self._storage.read(self._name, BYTES_MAX)
             self._content = msgspec.json.decode(content, type=resolved(_Content))
@@ -88,7 +90,9 @@ class Ledger:
     def next_run_key(self, name: str) -> str:
         """Like ``next_key``. A shell script may run several programs, each with runs of its own."""
         program = getattr(sys.modules["__main__"], "__file__", None) or ""
-        return self.next_key(f"{name} of {os.path.basename(program)}")
+        while (key := self.next_key(f"{name} of {os.path.basename(program)}")) in self.closed:
+            pass
+        return key
 
     def get(self, key: str, default: Any = None) -> Any:
         return self._content.entries.get(key, default)

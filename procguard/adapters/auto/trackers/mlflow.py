@@ -15,6 +15,7 @@ from procguard.adapters.auto.trackers.runs import Runs
 from procguard.adapters.auto.trackers.scope import Method, scope
 
 TRACKER = "MLflow"
+ENDED_RUNS = f"{TRACKER} ended runs"
 QUEUED_METRICS_MAX = 100_000
 """Older metrics in the journal are assumed to have reached the store."""
 BATCH_METRICS_MAX = 1000
@@ -34,6 +35,7 @@ class _Metric(NamedTuple):
 def patch_client(module: Any) -> None:
     client = module.TrackingServiceClient
     scope.patch(client, "create_run", _create_run)
+    scope.patch(client, "set_terminated", _set_terminated)
     scope.patch(client, "log_batch", _log_batch)
     scope.patch(client, "log_metric", _log_metric)
     scope.patch(client, "log_param", _log_param)
@@ -44,6 +46,7 @@ def _create_run(
 ) -> Any:
     """A script that has set a run ID does not get here."""
     key = runs.ledger.next_run_key(f"{TRACKER} run in experiment {experiment_id}")
+    runs.has_ended[key] = lambda: runs.ledger.get(key, {}).get("id") in runs.followers.get(ENDED_RUNS, ())
     with tolerating_errors("the job's earlier MLflow run"):
         earlier = runs.ledger.get(key)
         if earlier and client.get_run(earlier["id"]).info.lifecycle_stage == "active":
@@ -57,6 +60,11 @@ def _create_run(
     with tolerating_errors(TRACKER):
         runs.ledger.set(key, {"id": run.info.run_id, "has_random_name": random.getstate() != rng_state})
     return run
+
+
+def _set_terminated(runs: Runs, original: Method, client: Any, run_id: str, *args: Any, **kwargs: Any) -> Any:
+    runs.followers.setdefault(ENDED_RUNS, set()).add(run_id)
+    return original(client, run_id, *args, **kwargs)
 
 
 def _log_batch(

@@ -16,6 +16,7 @@ from procguard.snapshots.storage.locations import Location
 
 class RunsRecord(TypedDict):
     positions: dict[str, int]
+    closed: list[str]
 
 
 class Runs:
@@ -26,6 +27,7 @@ class Runs:
         writers: the history of each object that writes to a file.
         flushes: the function to call on each such object before a snapshot.
         followers: what a tracker's patch keeps about its runs, under keys that begin with its name.
+        has_ended: a test for each run that may still be open, by its key in the ledger.
     """
 
     record_type = RunsRecord
@@ -36,6 +38,7 @@ class Runs:
         self.writers = WeakKeyDictionary[Any, History]()
         self.flushes = WeakKeyDictionary[Any, Callable[[Any], None]]()
         self.followers: dict[str, Any] = {}
+        self.has_ended: dict[str, Callable[[], bool]] = {}
         self._loaded: dict[str, int] = {}
         self._training: Training | None = None
         self._has_trained = False
@@ -77,17 +80,22 @@ class Runs:
             self.ledger.set_unfinished(False)
 
     def layout(self) -> RunsRecord:
-        return {"positions": {}}
+        return {"positions": {}, "closed": []}
 
     def save(self) -> RunsRecord:
         """The steps before a snapshot do not run again, so their entries must leave the buffers now."""
         for writer, flush in list(self.flushes.items()):
             with tolerating_errors(type(writer).__name__):
                 flush(writer)
-        return {"positions": self._loaded | {key: each.save() for key, each in list(self.histories.items())}}
+        for key in [key for key, has_ended in list(self.has_ended.items()) if has_ended()]:
+            self.ledger.closed.add(key)
+            del self.has_ended[key]
+        positions = self._loaded | {key: each.save() for key, each in list(self.histories.items())}
+        return {"positions": positions, "closed": sorted(self.ledger.closed)}
 
     def load(self, record: RunsRecord) -> list[str]:
         self._loaded = record["positions"]
+        self.ledger.closed.update(record["closed"])
         for key in list(self.histories):
             self._move(key)
         return []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import struct
 import time
+import weakref
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -48,6 +49,8 @@ def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: An
     original(writer, **kwargs | {"log_dir": runs.ledger.get(key)})
     with tolerating_errors(TRACKER):
         runs.ledger.set(key, getattr(writer, "log_dir", None) or writer.logdir)
+        reference = weakref.ref(writer)
+        runs.has_ended[key] = lambda: getattr(reference(), "all_writers", None) is None
 
 
 def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:

@@ -54,6 +54,7 @@ def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
     with tolerating_errors(TRACKER):
         if key and not run.disabled:
             runs.ledger.set(key, run.id)
+            runs.has_ended[key] = lambda: getattr(run, "_is_finished", False)
             if "_log" not in vars(run):  # ``init`` may return the active run
                 run._log = _Run(runs, run).log
     return run

@@ -52,7 +52,7 @@ zero_all = torch._foreach_zero_
 norms_of_all = torch._foreach_norm
 outside_of_dynamo: Callable[[T], T] = torch._disable_dynamo
 """Like ``torch.compiler.disable``, but imports Dynamo only when the function is called."""
-referrers = gc.get_referrers
+referrers, referents = gc.get_referrers, gc.get_referents
 current_backward = torch._C._current_graph_task_id
 """Returns the ID of the innermost running backward pass, or -1."""
 current_autograd_node = torch._C._current_autograd_node

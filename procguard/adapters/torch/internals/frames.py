@@ -1,11 +1,14 @@
-"""What the adapter reads from CPython's frames."""
+"""What the adapter reads from CPython's frames and iterators."""
 
 from __future__ import annotations
 
 import dis
+import gc
 import inspect
 import sys
-from types import FrameType
+from collections.abc import Iterator
+from itertools import islice
+from types import FrameType, GeneratorType
 from typing import Any
 
 
@@ -22,17 +25,39 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     return variables
 
 
-def is_generator(frame: FrameType) -> bool:
+def running_frames() -> Iterator[FrameType]:
+    frame = sys._getframe().f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def is_called_by_generator(depth: int) -> bool:
+    """``depth`` is 1 for the direct caller of the function that asks."""
+    return _is_generator(sys._getframe(depth + 1))
+
+
+def next_index_of(iterator: object) -> int | None:
+    """Return the next index of an ``enumerate`` around ``iterator``, if there is one. This is slow."""
+    holders = gc.get_referrers(iterator)
+    wrappers = [each for each in holders if type(each) in (zip, islice, GeneratorType)]
+    for each in [*holders, *(gc.get_referrers(*wrappers) if wrappers else ())]:
+        if type(each) is enumerate:
+            return int(each.__reduce__()[1][1])
+    return None
+
+
+def _is_generator(frame: FrameType) -> bool:
     return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
 
 
-def is_leaving_loop(generator: FrameType) -> bool:
-    """Return whether ``break`` or ``return`` is closing a generator.
+def is_leaving_loop() -> bool:
+    """Return whether ``break`` or ``return`` is closing the calling generator.
 
     An exception in the loop's body sends the same ``GeneratorExit``. But then the consumer is still at the
     instruction that has failed, not at the one that drops the iterator, which cannot fail.
     """
-    frame = generator.f_back
-    while frame is not None and is_generator(frame):  # a wrapper, such as tqdm's
+    frame = sys._getframe(1).f_back
+    while frame is not None and _is_generator(frame):  # a wrapper, such as tqdm's
         frame = frame.f_back
     return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")

@@ -58,7 +58,7 @@ class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
     """``choose_seed`` gets the seed that was drawn for the workers, and returns the one to use."""
 
     def __init__(self, loader: DataLoader[Any], choose_seed: Callable[[int], int]) -> None:
-        self._choose_seed = choose_seed
+        self.choose_seed = choose_seed
         super().__init__(loader)
 
     @property
@@ -67,7 +67,7 @@ class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
 
     @_base_seed.setter
     def _base_seed(self, drawn: int) -> None:
-        self._chosen_seed: int = self._choose_seed(drawn)
+        self._chosen_seed: int = self.choose_seed(drawn)
 
 
 class _WorkerIterator(SeededIterator):

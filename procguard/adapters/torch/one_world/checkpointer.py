@@ -277,7 +277,8 @@ def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settin
     if not (has_only_state or (isinstance(model, nn.Module) and are_optimizers)):
         kinds = ", ".join(type(each).__name__ for each in optimizers) or "nothing"
         raise UsageError(
-            f"Checkpointer expects a module and one or more optimizers, got {type(model).__name__} and "
+            f"Checkpointer expects a module, such as an nn.ModuleList of several models, and "
+            f"one or more optimizers, got {type(model).__name__} and "
             f"{kinds}; call Checkpointer(directory, model, optimizer), or pass other objects as state={{...}}"
         )
     owned = [set(map(id, parameters_of(each))) for each in optimizers]

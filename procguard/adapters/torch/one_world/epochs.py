@@ -9,10 +9,8 @@ from __future__ import annotations
 import atexit
 import copy
 import logging
-import os
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, TypedDict
 
 import torch
@@ -20,8 +18,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.internals.frames import is_leaving_loop
+from procguard.adapters.torch.one_world import early_exit
 from procguard.adapters.torch.one_world.session import Session
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
@@ -29,10 +29,9 @@ from procguard.adapters.torch.state.data.script_loaders import ScriptLoaders
 from procguard.adapters.torch.state.job import Part
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
 from procguard.adapters.torch.state.script.updates import Updates
-from procguard.adapters.torch.state.script.variables import generators_in
+from procguard.adapters.torch.state.script.variables import assign_scalars, generators_in, scalars_in
 from procguard.adapters.torch.state.script.wrappers import inner_scheduler
 from procguard.client.progress import report_progress
-from procguard.env import LAUNCH_DIRECTORY
 from procguard.errors import UsageError
 from procguard.system.logs import once_per_console
 
@@ -44,6 +43,8 @@ class EpochsRecord(TypedDict):
     epoch: int
     random: rng.Sources
     """The RNG state at the top of the epoch, where the script may draw a subset or build a loader."""
+    scalars: list[dict[str, Any]]
+    """The script's variables at that point. It may derive a batch size from one, and then change it."""
     loaders: ScriptLoadersRecord
     left_by: tuple[str, int] | None
     """The launch and the ID of the process, if the script has left the loop early."""
@@ -73,7 +74,9 @@ class EpochLoop:
         declared = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
         self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
         self._random = rng.read_sources(self._generators)
+        self._objects, self._scalars = objects, scalars_in(objects)
         self._left_by: tuple[str, int] | None = None
+        self._repeating = ExitStack()
         self._settings: list[dict[str, Any]] = []
         self._epoch = self._steps = self._steps_before_epoch = self._engine_steps = 0
         self._has_begun = self._is_closed = self._has_warned = False
@@ -112,7 +115,11 @@ class EpochLoop:
 
     def save(self) -> EpochsRecord:
         return EpochsRecord(
-            epoch=self._epoch, random=self._random, loaders=self.loaders.save(), left_by=self._left_by
+            epoch=self._epoch,
+            random=self._random,
+            scalars=self._scalars,
+            loaders=self.loaders.save(),
+            left_by=self._left_by,
         )
 
     def layout(self) -> None:
@@ -121,7 +128,7 @@ class EpochLoop:
     def load(self, record: EpochsRecord) -> list[str]:
         if not self._has_begun:
             self._epoch, self._random, self._left_by = record["epoch"], record["random"], record["left_by"]
-            self.loaders.saved = record["loaders"]
+            self.loaders.saved, self._scalars = record["loaders"], record["scalars"]
         return []
 
     # --- epochs -------------------------------------------------------------------------------------
@@ -135,8 +142,9 @@ class EpochLoop:
         self._has_begun, self._settings = True, [_numbers_in(each) for each in self._hyperparameters()]
         if self.loaders.saved is None:
             self._epoch = start
-        elif self._was_left_in_this_launch():
+        elif self._stays_out_of_loop():
             stop = self._epoch
+            self._record_end_at_exit()
         self._left_by = None
         return self._run(stop)
 
@@ -146,7 +154,7 @@ class EpochLoop:
             try:
                 yield self._epoch
             except GeneratorExit:
-                if is_leaving_loop(sys._getframe()):
+                if is_leaving_loop():
                     self.leave()
                 raise
             if self._is_closed:
@@ -165,8 +173,11 @@ class EpochLoop:
         if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
             self.loaders.return_to_position()
         if self.loaders.saved is None:
-            self._random = rng.read_sources(self._generators)
+            self._random, self._scalars = rng.read_sources(self._generators), scalars_in(self._objects)
         else:
+            assign_scalars(self._objects, self._scalars)
+            for optimizer in self._updates.optimizers:  # the load has added this epoch's groups
+                self._repeating.enter_context(replaced(vars(optimizer), {"add_param_group": _ignore}))
             rng.restore_sources(self._random, self._generators)
         self._steps_before_epoch, self._has_fetched, self._has_updated = self.step, False, False
         self.loaders.begin_epoch()
@@ -174,6 +185,7 @@ class EpochLoop:
     def _end_epoch(self, *, is_complete: bool = True) -> None:
         self._epoch += is_complete
         self._updates.end_epoch()
+        self._forgotten.epoch_ended()
         self.loaders.end_epoch()
 
     def _end_unfollowed_epoch(self) -> None:
@@ -247,6 +259,7 @@ class EpochLoop:
     @contextmanager
     def returning(self) -> Iterator[None]:
         """Undo what the script has done since the load, except for hyperparameters set before the loop."""
+        self._repeating.close()
         self._session.load_again()
         for live, assigned in zip(self._hyperparameters(), self._settings, strict=False):
             live.update(assigned)
@@ -257,13 +270,16 @@ class EpochLoop:
         groups = [group for each in self._updates.optimizers for group in each.param_groups]
         return [vars(each) for each in self._schedulers] + groups
 
-    def _was_left_in_this_launch(self) -> bool:
-        """After early stopping, a restart must not train again. A new launch continues. Collective."""
+    def _stays_out_of_loop(self) -> bool:
+        """Collective, because only the nodes that were not replaced can recognize a restart."""
         if self._left_by is None:
             return False
-        launch, pid = self._left_by
-        is_restart = launch == LAUNCH_DIRECTORY.read(os.environ) and pid != os.getpid()
-        return any(RankGroup(self._rank, self._ranks).gather(is_restart))  # a new node has another launcher
+        was_interrupted = early_exit.was_interrupted(self._left_by, self._session.storage, self.step)
+        return any(RankGroup(self._rank, self._ranks).gather(was_interrupted))
+
+    def _record_end_at_exit(self) -> None:
+        if self._rank == 0:
+            early_exit.record_end_at_exit(self._session.storage, self.step)
 
     # --- closing ------------------------------------------------------------------------------------
 
@@ -271,7 +287,12 @@ class EpochLoop:
         """Save a loop that the script has left early."""
         if self._is_closed:
             return
-        self._left_by = os.environ.get(LAUNCH_DIRECTORY.name, ""), os.getpid()
+        if self.step > self._session.step and self._session.is_preempted():
+            # The signal may or may not be why the script leaves. From the last snapshot, it decides again.
+            self.close_after_error()
+            return
+        self._left_by = early_exit.this_process()
+        self._record_end_at_exit()
         if self.loaders.saved is None and not self.loaders.leave_pass():
             self._end_epoch(is_complete=self.step > self._steps_before_epoch)
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
@@ -297,9 +318,14 @@ class EpochLoop:
 
     def _detach(self) -> None:
         self._is_closed = True
+        self._repeating.close()
         atexit.unregister(self.close_after_error)
         self._updates.close()
         self.loaders.close()
+
+
+def _ignore(*_: Any, **__: Any) -> None:
+    pass
 
 
 def _numbers_in(settings: dict[str, Any]) -> dict[str, Any]:

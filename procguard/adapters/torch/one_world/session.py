@@ -41,6 +41,7 @@ from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
 from procguard.snapshots.schedule import OVERHEAD
+from procguard.snapshots.storage.interface import Storage
 
 TIMEOUT = timedelta(minutes=10)
 
@@ -86,7 +87,7 @@ class Session:
         self._state, self._settings = state, settings
         self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
         self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
-        self._wants_stop = self._is_closed = False
+        self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
         self._ranks = RankGroup(
             *((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
@@ -107,7 +108,7 @@ class Session:
             self._snapshots.resume(self._read, self._load)
         self._updates = _Updates(state, self._snapshots, settings)
         self._check = ResumeCheck(self._snapshots, self._ranks, state.optimizers)
-        self._signals.install(lambda name: self.request_stop())
+        self._signals.install(self._on_signal)
         if not self._snapshots.outlives_process:
             self._ctrl_c.install()
         self._timer = stop_timer(environment.stop_at, self.request_stop)
@@ -198,6 +199,19 @@ class Session:
 
     def request_stop(self) -> None:
         self._wants_stop = True
+
+    def _on_signal(self, name: str) -> None:
+        self._wants_stop = self._was_signaled = True
+
+    def is_preempted(self) -> bool:
+        """Return whether a rank has got a stop signal, and a launcher holds a snapshot. Collective."""
+        can_go_back = self._snapshots.outlives_process and self.step > 0
+        return can_go_back and any(self._ranks.gather(self._was_signaled))
+
+    @property
+    def storage(self) -> Storage:
+        """That of the checkpoint directory."""
+        return self._snapshots.directory.storage
 
     def status(self) -> CheckpointStatus:
         return self._snapshots.status()

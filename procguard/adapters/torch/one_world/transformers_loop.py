@@ -174,6 +174,9 @@ class Loop:
         excluded += [each for each in (trainer.train_dataset, trainer.eval_dataset) if isinstance(each, list)]
         always = [(trainer, name) for name in self.ALWAYS_RESTORED]
         always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
+        if isinstance(adapters := getattr(trainer.model, "peft_config", None), dict):
+            # A resume restores the base model, so a saved adapter must not name that of an edited script.
+            always += [(each, "base_model_name_or_path") for each in adapters.values()]
         self._session = TrainerSession(
             self._training,
             self._manager,

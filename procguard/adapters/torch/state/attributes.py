@@ -79,6 +79,9 @@ class Attributes:
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
         is_cautious: see ``ObjectDecoder``.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
+
+    Attributes:
+        failure: describes a ``state_dict`` that has raised in the last ``save``, and had worked before.
     """
 
     record_type = AttributesRecord
@@ -95,6 +98,9 @@ class Attributes:
         is_loader: bool = False,
     ) -> None:
         self._roots, self._is_cautious = roots, is_cautious
+        self._bare_datasets = {id(each) for each in map(roots().get, data) if isinstance(each, torch.Tensor)}
+        """A tensor that serves as a dataset is data wherever it appears, such as in a sampler."""
+        self.failure, self._working = "", set[str | None]()
         self.graph = ObjectGraph(
             roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
         )
@@ -123,6 +129,7 @@ class Attributes:
     def save(self) -> AttributesRecord:
         """Return the declared state and the changed members. The record shares the memory of tensors."""
         self.find_changes()
+        self.failure = ""
         watches = [each for each in self._watches.values() if each.changed or each.declares]
         return self._record(
             lambda node, value, has_changed: has_changed, watches, copies=False, declared=True
@@ -170,7 +177,7 @@ class Attributes:
         try:
             if key.startswith(objects.TENSOR):
                 return tensor_signature(value)
-            return signature(value, self.graph, is_data=node.is_data)
+            return signature(value, self.graph, is_data=node.is_data or id(value) in self._bare_datasets)
         except TooLarge:
             return _TOO_LARGE, id(value), partial_signature(value, self.graph)
         except Exception:  # noqa: BLE001  # an unusual value must not end a healthy job
@@ -238,9 +245,13 @@ class Attributes:
         try:
             with rng.preserved():
                 state = declaration.save()
-            return None if type(state) is dict and not state else encoder.encode(state)
+            saved = None if type(state) is dict and not state else encoder.encode(state)
         except Exception as error:  # noqa: BLE001  # the script itself may never call it
+            if (path := self.graph.path_of(owner)) in self._working:
+                self.failure = f"{path}.state_dict() raised {error!r:.200}"
             return omitted(error)
+        self._working.add(self.graph.path_of(owner))
+        return saved
 
     # --- loading ------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from procguard.adapters.torch.state.script.variables import Variables, is_plain
 from procguard.adapters.torch.state.script.wrappers import inner_optimizer, rename_fabric_parameters
 from procguard.adapters.torch.state.trainable import Trainable
 from procguard.adapters.torch.state.values import tag_of
-from procguard.errors import UsageError
+from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.format import KeyPath
 from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop
 from procguard.system.decoding import resolved
@@ -170,6 +170,8 @@ class JobState:
         with rng.preserved():
             declared = {name: each.save() for name, each in self._declared.items()}
             records = {name: each.save() for name, each in {"ddp": self._ddp, **self._parts}.items()}
+        if self._attributes.failure:  # an older snapshot resumes exactly, and this one would not
+            raise CheckpointError(self._attributes.failure)
         return {"state": declared, "parts": {"version": VERSION, **records}}
 
     def read(self, saved: dict[str, Any], read: Read) -> dict[str, Any]:

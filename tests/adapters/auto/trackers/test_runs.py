@@ -25,7 +25,7 @@ def new_entries(directory, earlier, position, logged):
     runs.ledger.set("run", "id")
     history = runs.history("run", earlier)
     with runs.following(Training({}, 0)):
-        runs.load({"positions": {"run": position}})
+        runs.load({"positions": {"run": position}, "closed": []})
         return "".join(each for each in logged if runs.is_new(history, each))
 
 
@@ -46,6 +46,15 @@ def add_checkpoint(directory, step):
 )
 def test_only_entries_after_the_snapshot_count_as_repeated(tmp_path, earlier, position, logged, new):
     assert new_entries(tmp_path, earlier, position, logged) == new
+
+
+def test_a_resume_continues_the_open_run_and_not_those_of_earlier_epochs(tmp_path):
+    first, second = Runs(tmp_path), Runs(tmp_path)
+    parent, ended, current = (first.ledger.next_run_key("run") for _ in range(3))
+    first.has_ended = {parent: lambda: False, ended: lambda: True, current: lambda: False}
+    assert second.ledger.next_run_key("run") == parent
+    second.load(first.save())
+    assert second.ledger.next_run_key("run") == current
 
 
 def test_steps_are_logged_again_once_after_the_user_has_gone_back(tmp_path):
@@ -117,7 +126,7 @@ def online_run(directory, rows, position):
     scope.enable({"checkpoint_dir": directory})
     try:
         with scope.following(Training({}, 0)):
-            scope.runs().load({"positions": {"wandb first": position}})
+            scope.runs().load({"positions": {"wandb first": position}, "closed": []})
             yield library.init()
     finally:
         scope.disable()

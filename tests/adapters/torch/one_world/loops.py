@@ -311,6 +311,44 @@ class NewLoaderPerEpoch(Loop):
         return self.saver.follow(DataLoader(subset, 2, shuffle=True))
 
 
+class GrowingBatch(Loop):
+    def set_up(self):
+        self.loader, self.variables["batch size"] = None, 1
+
+    def batches(self):
+        self.variables["batch size"] += 1
+        return self.saver.follow(DataLoader(Noisy(12), self.variables["batch size"], shuffle=True))
+
+
+class AddedGroup(Loop):
+    def set_up(self):
+        self.optimizer.param_groups[0]["params"] = list(self.model[3].parameters())
+        self.model[:3].requires_grad_(False)
+
+    def begin_epoch(self, epoch):
+        if epoch == 1:
+            self.optimizer.add_param_group({"params": self.model[0].requires_grad_().parameters()})
+
+
+class Decay:
+    def __init__(self, optimizer):
+        self.inner, self.calls = optimizer, 0
+
+    def step(self):
+        self.calls += 1
+        self.inner.param_groups[0]["lr"] = 0.003 / self.calls
+
+
+class SchedulerWithoutStateDict(Loop):
+    def set_up(self):
+        self.decay = Decay(self.optimizer)
+        self.state["decay"] = vars(self.decay)
+
+    def update(self, index):
+        self.decay.step()
+        super().update(index)
+
+
 class LimitedPass(Loop):
     def batches(self):
         return itertools.islice(self.loader, 3 - self.saver.first_batch)

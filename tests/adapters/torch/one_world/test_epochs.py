@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import os
 from contextlib import suppress
@@ -226,3 +227,90 @@ def test_misuse_is_rejected(tmp_path):
         loop.saver.epochs(1.5)
     with pytest.raises(UsageError, match="epochs"), loop.saver:
         loop.run(range(1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_an_index_that_starts_over_is_mentioned_although_no_step_is_repeated(tmp_path, caplog, is_forgotten):
+    leave_after_a_step(saved(Loop, tmp_path))
+    loop = saved(Loop, tmp_path)
+    for epoch in loop.saver.epochs(1):
+        for index, batch in enumerate(loop.loader, 0 if is_forgotten else loop.saver.first_batch):
+            loop.train_batch(epoch, index, batch)
+    assert ("batch 3, which enumerate() numbers 0" in caplog.text) == is_forgotten
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_custom", [False, True])
+def test_another_split_of_a_bare_tensor_is_reported_and_left_unchanged(tmp_path, caplog, is_custom):
+    class Custom:
+        def __iter__(self):
+            return iter(rows.split(2))
+
+    class Bare(Loop):
+        def set_up(self):
+            self.loader = Custom() if is_custom else DataLoader(rows, 2)
+
+    rows = torch.zeros(10, 4)
+    leave_after_a_step(saved(Bare, tmp_path))
+    rows = torch.ones(10, 4)
+    finish(Bare, tmp_path)
+    assert "rank 0 got other data" in caplog.text and rows.all()
+
+
+@pytest.mark.slow
+def test_an_average_that_begins_late_is_named_in_that_epoch(tmp_path, caplog):
+    loop = saved(Loop, tmp_path)
+    average = torch.optim.swa_utils.AveragedModel(loop.model)
+    for epoch in loop.saver.epochs(5):
+        loop.run([epoch])
+        if epoch == 4:
+            average.update_parameters(loop.model)
+    assert "Training changes average" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_model_that_each_epoch_copies_is_named(tmp_path, caplog):
+    loop = saved(Loop, tmp_path)
+    for epoch in loop.saver.epochs(3):
+        teacher = copy.deepcopy(loop.model)  # noqa: F841
+        loop.run([epoch])
+    assert caplog.text.count("Training changes teacher") == 1
+
+
+EARLY_STOP = """
+import os, signal, sys, time, torch
+from procguard.adapters.torch import Checkpointer
+
+def preempt_once(place):
+    if place == sys.argv[1] and not os.path.exists("preempted"):
+        os.mkdir("preempted")
+        os.kill(os.getppid(), signal.SIGTERM)
+        while place == "after":
+            time.sleep(1)
+        signal.raise_signal(signal.SIGTERM)
+
+model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(3, 1))
+optimizer = torch.optim.SGD(model.parameters())
+saver = Checkpointer(None, model, optimizer, loader=loader)
+for epoch in saver.epochs(4):
+    for batch in loader:
+        optimizer.step()
+    if epoch == 1:
+        preempt_once("before")
+        break
+preempt_once("after")
+print("trained", saver.step)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("place", ["before", "after"])
+def test_a_preemption_around_an_early_stop_does_not_undo_it(job, place):
+    def launch():
+        return job.launch(EARLY_STOP, "--checkpoint-dir=run", arguments=[place])
+
+    assert launch().wait() == 143
+    assert "trained 6" in launch().finish()
+    assert "trained 12" in launch().finish()

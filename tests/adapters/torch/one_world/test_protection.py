@@ -94,3 +94,25 @@ def test_one_failing_rank_of_three_reaches_the_console_the_last_line_and_the_rep
     assert "Finished at step 20" in output.splitlines()[-1] and warning in output.splitlines()[-1]
     assert warning in (job.directory / "run" / "report.html").read_text()
     assert CheckpointDirectory(job.directory / "run").steps() == [7]
+
+
+def test_a_discovered_state_dict_that_begins_to_raise_is_reported_then(tmp_path, caplog):
+    class Cache:
+        def state_dict(self):
+            if step > 3:
+                raise OSError("no disk")
+            return {"step": step}
+
+        def load_state_dict(self, state):
+            pass
+
+    model, step = nn.Linear(1, 1), 0
+    model.cache = Cache()
+    with Checkpointer(tmp_path, model, snapshot_every=1) as checkpointer:
+        for step in range(1, 6):  # noqa: B007
+            checkpointer.end_step()
+    assert (
+        CheckpointDirectory(tmp_path).steps() == [3]
+        and "unprotected since step 3" in caplog.text
+        and "model.cache.state_dict() raised OSError" in caplog.text
+    )

@@ -11,7 +11,7 @@ import msgspec
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
-from torch.utils.data import IterableDataset, TensorDataset
+from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.settings import RANDOM_SEEDS_FROM
@@ -90,6 +90,8 @@ def describe_dataset(dataset: Any) -> str:
     """Samples are read only where that runs none of the script's code, which could draw random numbers."""
     if issubclass(type(dataset), IterableDataset) or not hasattr(type(dataset), "__len__"):
         return "a stream"
+    if type(dataset) is Subset:  # the check of a resume reports other indices
+        return f"{len(dataset)} of {describe_dataset(dataset.dataset)}"
     if type(dataset) in (list, tuple, TensorDataset):
         samples = [dataset[index] for index in _spread(range(len(dataset)), SAMPLES_MAX)]
     elif _is_arrow_dataset(dataset):

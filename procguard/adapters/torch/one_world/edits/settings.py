@@ -64,6 +64,7 @@ class TrainerScriptSettings(ScriptSettings):
     def _log_edits(self, saved: Mapping[str, str], applied: list[str], overridden: list[str]) -> None:
         if RANKS in applied:  # that has its own warning, and many values are derived from it
             applied = []
+        has_new_hparams = any("hparams" in name for name in applied)
         # A module's hyperparameters usually repeat the arguments of its optimizer.
         kept = {(saved[name], self._own[name]) for name in overridden}
         applied = [
@@ -77,6 +78,11 @@ class TrainerScriptSettings(ScriptSettings):
             sentences += [f"The checkpoint overrides these changes, so the old values stay: {changes}."]
         if applied:
             sentences += [f"These new values apply: {self._listed(saved, applied)}."]
+        if has_new_hparams:
+            sentences += [
+                "Code that reads a hyperparameter during training gets the edited one, and a buffer or an "
+                "optimizer that was built from it keeps the saved one."
+            ]
         sentences += ["To start over with all changes, choose another --checkpoint-dir."]
         if any("optimizer" in name or "scheduler" in name for name in overridden):
             sentences += [

@@ -11,8 +11,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state import findings, objects, rng
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord, empty_record
+from procguard.adapters.torch.state.data.contents import checksums_of
 from procguard.adapters.torch.state.data.interception import own_iteration
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks, is_stateful
 from procguard.adapters.torch.state.data.records import FollowedRecord
@@ -95,8 +96,11 @@ class FollowedLoader:
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
         self.batch_size = size if type(size) is int else None
         self._generators = generators
+        self._first_checksums: list[int] = []
+        """Those of the pass's first batch, unless a ``DataLoader`` is inside, which has its own check."""
         self._position = DataPosition(report_progress, follows_others=False, generators=generators)
         layers = _layers_of(loader)
+        self._is_custom = not any(isinstance(each, DataLoader) for each in layers)
         self._wrappers = _own_attributes([each for each in layers if type(each) is not DataLoader])
         self._wrappers_at_start = empty_record()
         self._random: dict[int, rng.Sources] = {}
@@ -133,6 +137,8 @@ class FollowedLoader:
         except StopIteration:
             state.is_exhausted = True
             raise
+        if self._is_custom and not state.fetched:
+            self._first_checksums = _checksums(batches.held[-1])
         state.fetched += 1
         state.untrained += 1
 
@@ -153,6 +159,7 @@ class FollowedLoader:
             length=self.length,
             batch_size=self.batch_size,
             position=self._position.save(state.fetched, [self.loader], untrained=untrained),
+            first_checksums=self._first_checksums,
             random=list(self._random.items()),
             wrappers_at_start=self._wrappers.changed_part(self._wrappers_at_start),
             wrappers=self._wrappers.capture(lambda node, value, has_changed: has_changed, declared=False),
@@ -171,6 +178,7 @@ class FollowedLoader:
         self.trained, self._random = list(saved["trained"]), dict(saved["random"])
         state.has_trained = state.number in self.trained
         position["batches"] += state.is_exhausted
+        self._first_checksums = []
         latest = deque[Any](maxlen=state.untrained)
 
         def iterate() -> Iterator[Any]:
@@ -187,6 +195,9 @@ class FollowedLoader:
         # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
         is_current = saved["is_open"] and saved["number"] > 0
         self._position.return_to(position, [self.loader], iterate, compares=is_current)
+        is_comparable = is_current and position["is_exact"] and not position["loaders"]
+        if is_comparable and saved["first_checksums"] and self._first_checksums:
+            findings.data_compared(saved["first_checksums"] == self._first_checksums)
         if position["is_exact"]:
             self._wrappers.apply(saved["wrappers"])
         batches.held, self.length = deque(latest), self.measure()
@@ -196,7 +207,9 @@ class FollowedLoader:
         with suppress(StopIteration):
             while True:
                 self._restore_random(number)
-                latest.append(next(source))
+                latest.append(batch := next(source))
+                if self._is_custom and not number:
+                    self._first_checksums = _checksums(batch)
                 number += 1
                 yield None
 
@@ -217,6 +230,12 @@ def rescaled(saved: FollowedRecord, length: int | None, factor: float, per_step:
     elif saved["is_exhausted"]:
         batches = length or batches
     return {**saved, "untrained": 0, "position": for_other_ranks(saved["position"], batches)}
+
+
+def _checksums(batch: Any) -> list[int]:
+    with suppress(Exception):  # an unusual batch must not end a healthy job
+        return checksums_of(batch)
+    return []
 
 
 def _layers_of(loader: Any) -> list[Any]:

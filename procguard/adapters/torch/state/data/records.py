@@ -111,6 +111,7 @@ class FollowedRecord(TypedDict):
     batch_size: int | None
     position: PositionRecord
     random: list[tuple[int, Sources]]
+    first_checksums: list[int]
     wrappers_at_start: AttributesRecord
     wrappers: AttributesRecord
 

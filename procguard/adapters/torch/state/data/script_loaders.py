@@ -6,6 +6,7 @@ the top of the loop's body, which is the only place that a restarted script can 
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -13,12 +14,16 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Protocol
 
-from procguard.adapters.torch.internals.frames import is_generator
+from procguard.adapters.torch.internals.frames import is_called_by_generator, next_index_of
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.followed import Batches, FollowedLoader, Pass, rescaled
 from procguard.adapters.torch.state.data.interception import intercept, release
 from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
 from procguard.adapters.torch.state.data.records import FollowedRecord, ScriptLoadersRecord
+from procguard.system.logs import once_per_console
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class Loop(Protocol):
@@ -139,7 +144,7 @@ class ScriptLoaders:
         elif owner.length and not state.is_inner and any(each.trained for each in self.followed):
             # One rank may only look at a batch. But a generator that cycles through a loader must end every
             # step, because the ranks' passes may end at different ones.
-            state.is_evaluation = not is_generator(sys._getframe(2))
+            state.is_evaluation = not is_called_by_generator(2)
         owner.latest, batches = state, Batches(owner, state, self._request)
         if self.saved is None:
             owner.begin(batches)
@@ -225,6 +230,7 @@ class ScriptLoaders:
         if index == saved["leader"] and state.number >= record["number"]:
             self._resumed, self._by_first_request = (state, self.first_batch), []
             self.return_to_position()
+            _mention_restarted_index(state, self._resumed[1])
         elif state.number in record["trained"]:
             state.is_exhausted = True
             raise StopIteration
@@ -264,3 +270,15 @@ class ScriptLoaders:
         if length and record["length"]:  # the ranks need not divide the data
             factor = length / record["length"]
         return rescaled(record, length, factor, saved["batches_per_step"])
+
+
+def _mention_restarted_index(state: Pass, first_batch: int) -> None:
+    """This is no alarm, because many loops only print their index. After a stop, no repeated step tells."""
+    index = next_index_of(state.get_iterator()) if first_batch else None
+    if index is not None and index < first_batch:
+        _log.warning(
+            "Resuming at batch %d, which enumerate() numbers %d. If training depends on that index, use "
+            "enumerate(loader, checkpointer.first_batch)",
+            first_batch,
+            index,
+        )

@@ -1,15 +1,13 @@
 """Names the objects that training changes, and that ``Checkpointer`` was not given. This only warns.
 
-The script's variables are searched once, when its first step ends. What is found is compared after 2, 4, 8
-and so on steps, so the cost vanishes in a long job.
+The script's variables are searched when its first step ends, and after 1, 2, 4 and so on epochs. What is
+found is compared after 2, 4, 8 and so on steps and after each epoch, so the cost vanishes in a long job.
 """
 
 from __future__ import annotations
 
-import gc
 import logging
 import random
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -22,7 +20,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.internals.frames import variables_of
+from procguard.adapters.torch.internals.frames import running_frames, variables_of
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.data.contents import checksums_of
 from procguard.adapters.torch.state.data.tracker import sample_checksum
@@ -42,7 +40,6 @@ _log.addFilter(once_per_console)
 
 @dataclass
 class _Suspect:
-    name: str
     get: Callable[[], Any]
     seed: int | None
     fingerprint: Any
@@ -54,56 +51,69 @@ class ForgottenState:
 
     def __init__(self, model: nn.Module, given: list[Any]) -> None:
         self._model, self._given = model, given
-        self._steps = 0
-        self._suspects: list[_Suspect] = []
+        self._steps = self._epochs = 0
+        self._suspects: dict[str, _Suspect] = {}
+        self._named: set[str] = set()
+        self._is_search_due = True
 
     def step_ended(self, loaders: Iterable[Any] = ()) -> None:
         self._steps += 1
-        if self._steps.bit_count() == 1:
-            with suppress(Exception):  # an unusual object must not end a healthy job
-                if self._steps == 1:
-                    self._search([*self._given, *loaders])
-                else:
-                    self._compare()
+        is_search_due, self._is_search_due = self._is_search_due, False
+        with suppress(Exception):  # an unusual object must not end a healthy job
+            if is_search_due:
+                self._search([*self._given, *loaders])
+            if is_search_due or self._steps.bit_count() == 1:
+                self._compare()
+
+    def epoch_ended(self) -> None:
+        """An average of the weights may begin in a late epoch, and a teacher may be copied in each."""
+        self._epochs += 1
+        self._is_search_due |= self._epochs.bit_count() == 1
+        with suppress(Exception):  # as in ``step_ended``
+            self._compare()
 
     def _search(self, given: list[Any]) -> None:
         shapes = {each.shape for each in self._model.parameters() if not nn.parameter.is_lazy(each)}
         found = list(_stateful_objects({*map(id, given), id(self._model)}, shapes))
         saved = _held_by(given) if found else set()
-        for name, value in found:
-            tensors = _tensors_of(value)
-            if id(value) not in saved and not (tensors and all(_address(each) in saved for each in tensors)):
+        for path, value in found:
+            name = f"{path} ({type(value).__name__})"
+            tensors = [*_tensors_of(value), *(value.buffers() if isinstance(value, nn.Module) else ())]
+            is_given = id(value) in saved or id(getattr(value, "__dict__", value)) in saved
+            if is_given or (tensors and all(_address(each) in saved for each in tensors)):
+                continue
+            if name in self._suspects and isinstance(value, nn.Module):
+                self._suspects[name].get = getter_of(value)  # the script may have replaced it
+            elif not any(each.get() is value for each in self._suspects.values()):
                 # An evaluation that seeds its generator leaves it in the same state each time but the first.
                 ignored = int(rng.is_generator(value))
-                name_and_class = f"{name} ({type(value).__name__})"
-                self._suspects.append(
-                    _Suspect(name_and_class, getter_of(value), _seed_of(value), _fingerprint(value), ignored)
+                self._suspects[name] = _Suspect(
+                    getter_of(value), _seed_of(value), _fingerprint(value), ignored
                 )
 
     def _compare(self) -> None:
-        watched, changed = list[_Suspect](), list[_Suspect]()
-        for each in self._suspects:
-            if (value := each.get()) is None or _seed_of(value) != each.seed:
-                continue  # the script derives a generator's state from a seed, such as the step
+        changed = []
+        for name, each in self._suspects.items():
+            if name in self._named or (value := each.get()) is None or _seed_of(value) != each.seed:
+                continue  # a script may derive a generator's state from a seed, such as the step
             before, each.fingerprint = each.fingerprint, _fingerprint(value)
             each.changes_to_ignore -= before != each.fingerprint
-            (changed if each.changes_to_ignore < 0 else watched).append(each)
-        self._suspects = watched
+            if each.changes_to_ignore < 0:
+                changed.append(name)
         if changed:
+            self._named.update(changed)
             _log.warning(
                 "Training changes %s, which Checkpointer was not given. After a restart, that state starts "
                 "over. To save it, pass it in Checkpointer(..., state={...})",
-                ", ".join(each.name for each in changed),
+                ", ".join(changed),
             )
 
 
 def _script_variables() -> Iterator[tuple[str, Any]]:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
+    for frame in running_frames():
         if objects.library_of_module(str(frame.f_globals.get("__name__"))) is None:
             yield from variables_of(frame).items()
             yield from list(frame.f_globals.items())
-        frame = frame.f_back
 
 
 def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple[str, Any]]:
@@ -117,7 +127,10 @@ def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple
         seen.add(id(value))
         items: dict[str, Any] = {}
         has_state = hasattr(kind, "state_dict")
-        if issubclass(kind, rng.GENERATORS) or (has_state and _is_training_state(value, shapes)):
+        can_step = hasattr(kind, "step") and objects.library_of(kind) is None
+        if issubclass(kind, rng.GENERATORS) or (
+            (has_state or can_step) and _is_training_state(value, shapes)
+        ):
             if not issubclass(kind, random.SystemRandom):
                 yield name, value
         elif kind in (dict, list, tuple) and len(value) <= ITEMS_MAX:
@@ -140,7 +153,10 @@ def _is_training_state(value: Any, shapes: set[torch.Size]) -> bool:
     members = getattr(value, "__dict__", {}).values()
     if any(isinstance(each, nn.Module) for each in members):
         return False  # its members are searched instead
-    is_scheduler = hasattr(type(value), "step") and "optimizer" in getattr(value, "__dict__", ())
+    is_scheduler = hasattr(type(value), "step") and (
+        "optimizer" in getattr(value, "__dict__", ())
+        or any(isinstance(each, torch.optim.Optimizer) for each in members)
+    )
     return is_scheduler or any(each.ndim > 1 and each.shape in shapes for each in _tensors_of(value))
 
 
@@ -188,7 +204,7 @@ def _held_by(given: Iterable[Any]) -> set[int]:
             pending += _used_by(value) if objects.library_of_module(str(value.__module__)) is None else ()
         elif not (issubclass(kind, _OPAQUE) or objects.library_of(kind) == "procguard"):
             is_data = kind in objects.CONTAINERS and len(value) > SAVED_ITEMS_MAX
-            pending += () if is_data else (*gc.get_referents(value), getattr(kind, "state_dict", None))
+            pending += () if is_data else (*internals.referents(value), getattr(kind, "state_dict", None))
     return held
 
 

@@ -13,7 +13,7 @@ import torch
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.object_values import ObjectDecoder, ObjectEncoder
-from procguard.adapters.torch.state.values import item_of
+from procguard.adapters.torch.state.values import SCALARS, item_of
 from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
@@ -40,6 +40,23 @@ def generators_in(values: Iterable[Any]) -> list[Any]:
         items = content.values() if isinstance(content, dict) else [content]
         found += filter(rng.is_generator, items)
     return found
+
+
+def scalars_in(values: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return the numbers, flags and strings of each dictionary and namespace, for ``assign_scalars``."""
+    return [
+        {key: each for key, each in content.items() if type(key) is str and type(each) in SCALARS}
+        for content in _dictionaries_in(values)
+    ]
+
+
+def assign_scalars(values: Iterable[Any], scalars: list[dict[str, Any]]) -> None:
+    for content, saved in zip(_dictionaries_in(values), scalars, strict=False):
+        content.update({key: each for key, each in saved.items() if key in content})
+
+
+def _dictionaries_in(values: Iterable[Any]) -> list[dict[Any, Any]]:
+    return [each for each in map(_content_of, filter(is_plain, values)) if isinstance(each, dict)]
 
 
 class Variables:

@@ -1,0 +1,52 @@
+"""Decides whether a loop that the script has left early trains further in the next process.
+
+After early stopping, neither a restart nor the relaunch of an interrupted job may train again. But once the
+script has run to its end, a new launch continues, as it must after a limit on the time of each launch.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from contextlib import suppress
+
+from procguard.env import LAUNCH_DIRECTORY
+from procguard.snapshots.storage.interface import Storage
+
+ENDED_FILE = ".procguard-ended"
+"""Holds the step at which the script last left its loop early and then ran to its end."""
+BYTES_MAX = 32
+
+Process = tuple[str, int]
+"""A launch, which is empty without ``procguard-run``, and a process ID."""
+
+
+def this_process() -> Process:
+    return str(LAUNCH_DIRECTORY.read(os.environ) or ""), os.getpid()
+
+
+def record_end_at_exit(storage: Storage, step: int) -> None:
+    owner = this_process()
+
+    def record() -> None:
+        if this_process() == owner and not hasattr(sys, "last_value"):
+            with suppress(OSError):
+                if storage.names():  # a script may delete its checkpoint directory
+                    storage.put(ENDED_FILE, str(step).encode())
+
+    if owner[0]:
+        atexit.register(record)
+
+
+def was_interrupted(left_by: Process, storage: Storage, step: int) -> bool:
+    """Return whether the rest of the script has yet to run, after a process has left the loop at ``step``."""
+    (launch, pid), (own_launch, own_pid) = left_by, this_process()
+    if not (launch and own_launch):
+        return False
+    if launch == own_launch:
+        return pid != own_pid
+    try:
+        return storage.read(ENDED_FILE, BYTES_MAX) != str(step).encode()
+    except FileNotFoundError:
+        return True
