@@ -38,6 +38,7 @@ SUITE = (
     Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
     Benchmark("observer", 7),
+    Benchmark("resume_check", 0.4),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),
     Benchmark("quorum", 1.5, ("--rounds 20",)),

@@ -296,5 +296,5 @@ def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settin
             raise UsageError(
                 f"state[{name!r}] is a {type(each).__name__}; use a string as the key, and an object with "
                 "state_dict() and load_state_dict() or a random number generator. Keep other values in a "
-                "dictionary or a namespace, and pass that"
+                "dictionary or a namespace, and pass that, or pass vars() of the object"
             )

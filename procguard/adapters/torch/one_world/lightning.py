@@ -27,6 +27,7 @@ from procguard.adapters.torch.one_world.trainer_session import (
 )
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.adapters.torch.state.objects import assign, members_of
@@ -76,6 +77,17 @@ def use_all_ranks(trainer: Any) -> None:
     arguments = vars(connector).pop("procguard_arguments", None)
     if arguments is not None and (replaced := arguments_for_all_ranks(arguments, is_fitting=True)):
         trainer._accelerator_connector = type(connector)(**arguments | replaced)
+
+
+def _log_steps(validation: Any) -> Registered:
+    """Lightning's own checkpoint lacks the step at which a validation logs with ``on_step=True``."""
+
+    def counts() -> dict[int, int]:
+        return getattr(validation, "_seen_batches_per_dataloader", {})
+
+    registered = Registered()
+    registered.add("validation", lambda saved: counts().update(saved), lambda: dict(counts()))
+    return registered
 
 
 class LoopRecord(TypedDict):
@@ -168,7 +180,7 @@ class _Loop:
             self._roots,
             excluded=excluded,
             data=("datamodule",),
-            # A logger chooses a new directory after a restart, in which the best checkpoints would not be.
+            # A script may choose a new directory after a restart, in which the best checkpoints are not.
             always=[(each, "dirpath") for each in trainer.checkpoint_callbacks],
         )
         self._session = TrainerSession(
@@ -178,7 +190,11 @@ class _Loop:
             trainer.strategy.model,
             trainer.optimizers,
             objects=objects,
-            parts={LOOP_PART: self, "hooks": CheckpointHooks(trainer)},
+            parts={
+                LOOP_PART: self,
+                "hooks": CheckpointHooks(trainer),
+                "log_steps": _log_steps(self._epochs.val_loop),
+            },
             settings=self._settings.with_data(self._loaders),
             schedules=self._settings.schedules(),
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import random
 import zlib
 from array import array
 from collections import deque
@@ -11,8 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import is_dataclass
 from functools import partial
-from itertools import chain, islice
-from operator import attrgetter
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +23,7 @@ from procguard.snapshots.fingerprints import Fingerprint, Update
 
 # With these limits, a fingerprint fits in the header page of its snapshot.
 BATCHES_MAX, UPDATES_MAX, RATES_MAX = 2, 2, 32
-TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 256, 32
+TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 128, 32
 LEAVES_MAX, DEPTH_MAX = 64, 6
 DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16}
 DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
@@ -44,8 +42,10 @@ class Sample:
                 by_device.setdefault(elements.device, []).append(elements)
         self._suffix, self._copies, self._events = suffix, [], []
         for device, parts in by_device.items():
-            self._copies.append(torch.cat(parts).to("cpu", torch.float32, non_blocking=True))
-            if device.type == "cuda":
+            joined = torch.cat(parts)
+            is_ready = joined.is_cpu and joined.dtype is torch.float32
+            self._copies.append(joined if is_ready else joined.to("cpu", torch.float32, non_blocking=True))
+            if joined.is_cuda:
                 self._events.append(torch.cuda.current_stream(device).record_event())
 
     @property
@@ -169,23 +169,32 @@ def _elements(tensor: Any, count: int) -> torch.Tensor | None:
 
 def _some_parameters(optimizer: Any) -> list[torch.Tensor]:
     """Return trained parameters from all over the model, without examining each of its thousands."""
-    parameters = list(chain.from_iterable(group["params"] for group in optimizer.param_groups))
-    length = -(-len(parameters) // TENSORS) or 1
-    sections = (parameters[start : start + length] for start in range(0, len(parameters), length))
-    return [each for one in sections for each in islice(filter(attrgetter("requires_grad"), one), 1)]
+    groups = [group["params"] for group in optimizer.param_groups]
+    spacing = -(-sum(map(len, groups)) // TENSORS)
+    chosen, index = [], 0
+    for parameters in groups:
+        while index < len(parameters):
+            if parameters[index].requires_grad:
+                chosen.append(parameters[index])
+                index += spacing
+            else:
+                index += 1
+        index -= len(parameters)
+    return chosen
 
 
 def _rates(optimizers: Sequence[Any]) -> Sample:
     groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
     rates = [group.get("lr") for group in islice(groups, RATES_MAX)]
     numbers = array("f", [each for each in rates if isinstance(each, (int, float))])
-    return Sample(rates, 1, numbers.tobytes())
+    return Sample([each for each in rates if isinstance(each, torch.Tensor)], 1, numbers.tobytes())
 
 
 def _rng_checksum() -> int:
+    """Python's generator is left out, because reading it takes as long as all of these."""
     states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
     content = b"".join(each.numpy().tobytes() for each in states) + rng.numpy_memory()
-    return zlib.crc32(content) ^ hash(random.getstate()[1])
+    return zlib.crc32(content)
 
 
 def _sample_of_batch(batch: Any) -> Sample:

@@ -84,6 +84,7 @@ def with_lightning(lightning):
             return loss
 
         def validation_step(self, batch):
+            self.log("validation batch", 1.0, on_step=True, on_epoch=False, batch_size=2)
             self.log("validation", self.network(**batch)["loss"], batch_size=2)
 
         def train_dataloader(self):

@@ -208,3 +208,16 @@ def test_paths_and_secrets_are_neither_compared_nor_stored(train, tmp_path, capl
     assert reported(caplog) == ("", "")
     stored = b"".join(each.read_bytes() for each in (tmp_path / "run").rglob("*") if each.is_file())
     assert b"lr in group 0" in stored and b"made-up-token" not in stored
+
+
+def test_an_adapter_names_the_base_model_that_it_was_trained_on():
+    peft = pytest.importorskip("peft")
+    sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
+    data = [{"input_ids": torch.arange(4), "labels": torch.arange(4)}] * STEPS
+    for name, stop in ("base", 3), ("instruct", None):
+        config = transformers.LlamaConfig(num_hidden_layers=1, name_or_path=name, **sizes)
+        model = peft.get_peft_model(
+            transformers.LlamaForCausalLM(config), peft.LoraConfig(task_type="CAUSAL_LM")
+        )
+        with_transformers(stop=stop, model=model, data=data)
+    assert model.peft_config["default"].base_model_name_or_path == "base"
