@@ -23,7 +23,7 @@ from procguard.snapshots.fingerprints import Fingerprint, Update
 
 # With these limits, a fingerprint fits in the header page of its snapshot.
 BATCHES_MAX, UPDATES_MAX, RATES_MAX = 2, 2, 32
-TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 128, 32
+TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 128, 16
 LEAVES_MAX, DEPTH_MAX = 64, 6
 DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16}
 DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
@@ -48,9 +48,8 @@ class Sample:
             if joined.is_cuda:
                 self._events.append(torch.cuda.current_stream(device).record_event())
 
-    @property
     def has_arrived(self) -> bool:
-        return all(each.query() for each in self._events)
+        return not self._events or all(each.query() for each in self._events)
 
     def read(self) -> bytes:
         for event in self._events:
@@ -128,12 +127,11 @@ class StepRecorder:
     @contextmanager
     def _recording(self, *, waits: bool = False) -> Iterator[None]:
         try:
-            with torch.no_grad():
-                yield
+            yield
             count = len(self._pending)
-            while self._pending and (waits or all(each.has_arrived for each in self._pending[0][1])):
+            while self._pending and (waits or all(map(Sample.has_arrived, self._pending[0][1]))):
                 add, samples = self._pending.popleft()
-                add(*(each.read() for each in samples))
+                add(*map(Sample.read, samples))
             if len(self._pending) < count:
                 self._store(self.fingerprint)
         except Exception as error:  # noqa: BLE001  # an unusual batch or optimizer must not end training
@@ -157,6 +155,7 @@ def _elements(tensor: Any, count: int) -> torch.Tensor | None:
         return None
     if tensor.layout is not torch.strided or tensor.is_nested or not tensor.data_ptr():  # FSDP frees weights
         return None
+    tensor = tensor.data if tensor.requires_grad else tensor
     if not tensor.is_contiguous():  # flattening would copy all of it
         per_dimension = round(count ** (1 / tensor.dim())) + 1
         slices = tuple(slice(None, None, max(1, size // per_dimension)) for size in tensor.shape)
