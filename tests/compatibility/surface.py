@@ -84,6 +84,13 @@ def object_facts(name, value):
         yield from class_facts(name, value)
 
 
+def constructor_of(cls):
+    """Dynamo wraps that of ``Module`` once any test in the process has compiled something."""
+    if str(getattr(cls.__init__, "__module__", "")).startswith("torch._dynamo"):
+        return inspect.getclosurevars(cls.__init__).nonlocals["init"]
+    return cls.__init__
+
+
 def class_facts(name, cls):
     if issubclass(cls, Exception):
         yield from (f"{name} extends {base.__name__}" for base in cls.__mro__[1:-3])
@@ -91,7 +98,7 @@ def class_facts(name, cls):
     for base in filter(is_own, cls.__mro__):
         members |= {*vars(base), *vars(base).get("__annotations__", ())}
         with suppress(OSError, TypeError):  # a generated constructor has no source
-            source = re.sub(r"(?m)^\s*#.*", "", inspect.getsource(base.__init__))
+            source = re.sub(r"(?m)^\s*#.*", "", inspect.getsource(constructor_of(base)))
             members.update(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", source))
     for member in sorted(members):
         if not member.startswith(("_", "model_")) or member in ("__enter__", "__iter__", "__len__"):

@@ -6,6 +6,7 @@ its working directory, the script, and the script's arguments.
 
 from __future__ import annotations
 
+import gc
 import os
 import runpy
 import sys
@@ -22,7 +23,10 @@ def main(args):
 
 
 if __name__ == "__main__":
+    gc.disable()  # collections slow down the imports
     with redirect_stdout(sys.stderr):  # stdout carries the server's events
         for name in sys.argv[1:]:
             import_module(name)
+    gc.freeze()
+    gc.enable()
     serve(main)

@@ -11,7 +11,7 @@ from tests.adapters.torch.one_world.worlds import VARIABLES, World, serving, wit
 pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
 
 
-@pytest.mark.parametrize("engine", ["fsdp2", "deepspeed"])
+@pytest.mark.parametrize("engine", ["fsdp2", pytest.param("deepspeed", marks=pytest.mark.chaos)])
 def test_stops_within_and_between_epochs_change_nothing(engine, job):
     modules, variables = ([engine], with_deepspeed()) if engine == "deepspeed" else ([], VARIABLES)
     with serving(*modules, variables=variables) as server:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-import random
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -131,7 +130,7 @@ class TestOneRank:
         assert resume_line(caplog).startswith(f"{MATCHES} in its weights, learning rates and RNG state. Its")
 
     def test_random_numbers_without_an_effect_are_no_alarm(self, tmp_path, caplog):
-        train(tmp_path, on_gradients=lambda *_: random.seed(os.urandom(8)), crash_at=SAVED + 1)
+        train(tmp_path, on_gradients=lambda *_: np.random.seed(list(os.urandom(8))), crash_at=SAVED + 1)
         train(tmp_path)
         assert resume_line(caplog) == f"{MATCHES} in its weights, learning rates, gradients and update."
 

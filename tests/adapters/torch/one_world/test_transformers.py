@@ -42,12 +42,13 @@ def test_other_numbers_of_ranks_resume_exactly(ranks, job, server):
     )
 
 
-def test_a_resume_loads_no_trained_sample_and_names_what_it_cannot_restore(job, server):
+def test_a_resume_loads_one_trained_batch_and_names_what_it_cannot_restore(job, server):
     world = World(job, server, "transformers", "unrestorable")
     assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:4", EPOCHS=1) == [143, 143]
     before = job.lines("job/loaded-0")
     result = world.result("job", OBSERVE="run", EPOCHS=1)
-    assert not {*job.lines("job/loaded-0")[len(before) :]} & {*before[: 4 * 2 * 2]}
+    reloaded = [each for each in job.lines("job/loaded-0")[len(before) :] if each in before[: 4 * 2 * 2]]
+    assert reloaded == before[:2], "only the batch with which the resume compares the data"
     assert "cannot be restored: MovingAverage.file." in world.output
     assert world.result("job", OBSERVE="run", EPOCHS=1) == result, "a finished job trains no further"
     extended = world.result("job", OBSERVE="run", EPOCHS=2)[0]
