@@ -17,6 +17,7 @@ from procguard.adapters.torch.model.seeding import derived_seed, seed_all
 
 MT19937_BYTES = 625 * 4
 """The size of NumPy's 624 words of state and its position in them."""
+_MT19937_MEMORY = ctypes.c_char * MT19937_BYTES
 DEVICE_KEYS = ("cuda", "devices")
 """The entries for the current CUDA device, and for all devices of the accelerator by their index."""
 GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
@@ -55,7 +56,7 @@ def numpy_memory() -> bytes:
     bits = np.random.get_bit_generator() if hasattr(np.random, "get_bit_generator") else None
     if type(bits) is not np.random.MT19937:
         return b""
-    return ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES)
+    return bytes(_MT19937_MEMORY.from_address(bits.ctypes.state_address))
 
 
 class FrequentReader:

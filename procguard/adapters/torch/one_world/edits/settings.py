@@ -16,6 +16,7 @@ from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.one_world.edits.fingerprints import BaseModel, describe_dataset
 from procguard.adapters.torch.one_world.edits.schedules import STOCK_FUNCTION, stock_functions
+from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
 
 BASE_MODEL, RANKS = "the base model", "the number of ranks"
@@ -109,7 +110,7 @@ def describe_base_model(model: nn.Module) -> str | None:
 
 
 def _decoded(base_model: str) -> BaseModel:
-    return msgspec.json.decode(base_model, type=BaseModel)
+    return msgspec.json.decode(base_model, type=resolved(BaseModel))
 
 
 def _unless_unusual(describe: Callable[[], str]) -> str | None:
