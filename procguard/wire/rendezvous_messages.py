@@ -76,12 +76,30 @@ class RoundId(NamedTuple):
     number: UInt63
 
 
+COLD_RETRY, DRAIN = "cold retry", "drain"
+"""The *purposes* of a restart that is not a failure. As strings, any release can decode them."""
+
+
+@optional_fields()
+class FailureOrigin(NamedTuple):
+    """Where a failure began: on one node, or on the links between nodes."""
+
+    node: Text = ""
+    rank: UInt63 | None = None
+    """The global rank on ``node`` that failed first, if it is known."""
+    links: tuple[tuple[Name, Name], ...] = ()
+    """The pairs of nodes that cannot exchange data."""
+
+
+@optional_fields("purpose")
 class RoundAssignment(NamedTuple):
     id: RoundId
     restart_count: UInt63
     """The number of worker failures in this run, across all nodes."""
     nodes: tuple[RoundNode, ...]
     """Ordered by group rank."""
+    purpose: Text = ""
+    """The purpose for which the previous round was ended, if any."""
 
 
 class RunEnd(IntEnum):
@@ -131,7 +149,7 @@ class CancelCause(NamedTuple):
     """The node that caused it, if any."""
 
 
-@optional_fields("failure_kind", "step", "mirrored_step", "is_mirror_saved")
+@optional_fields("failure_kind", "step", "mirrored_step", "is_mirror_saved", "purpose", "origin")
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
 
@@ -158,6 +176,10 @@ class NodeReport(NamedTuple):
     """The step of the other node's snapshot that this one holds. Neither step changes ``serial``."""
     is_mirror_saved: bool = False
     """Whether the job has a checkpoint that is as recent as its mirrors. It does not change ``serial``."""
+    purpose: Text = ""
+    """If set, ends ``round`` for this purpose. No failure in that round counts."""
+    origin: FailureOrigin | None = None
+    """Where the failure of ``round`` began, if this node knows."""
 
 
 NOTES_PREFIX = "procguard/notes/"
@@ -218,7 +240,7 @@ class RoundWaiting(NamedTuple):
     missing: tuple[Name, ...]
 
 
-@optional_fields("cancel_cause")
+@optional_fields("cancel_cause", "purpose")
 class RunStatus(NamedTuple):
     """A run's status. It is broadcast when it changes, and sent in reply to a ``NodeReport``."""
 
@@ -235,6 +257,8 @@ class RunStatus(NamedTuple):
     waiting: RoundWaiting
     cancel_cause: CancelCause | None = None
     """The cause that ``called_off`` describes. None from release f66c57f3."""
+    purpose: Text = ""
+    """The purpose for which ``round`` was ended, if any."""
 
 
 class RoundFormed(NamedTuple):

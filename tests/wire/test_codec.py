@@ -51,7 +51,7 @@ from procguard.wire.messages import (
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
-from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RunStatus
+from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RoundAssignment, RunStatus
 from procguard.wire.snapshot_messages import (
     CostView,
     HealthView,
@@ -500,10 +500,13 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "step": 0,
             "mirrored_step": None,
             "is_mirror_saved": False,
+            "purpose": "",
+            "origin": None,
         },
         LeaseUpdate: {"predecessor": "", "predecessor_silent_s": 0.0},
         RunView: {"step": 0, "mirrored_step": None},
-        RunStatus: {"cancel_cause": None},
+        RunStatus: {"cancel_cause": None, "purpose": ""},
+        RoundAssignment: {"purpose": ""},
         NodeOffer: {"keep_alive_s": 0.0, "replica": None, "has_default_keep_alive": False, "launcher": ""},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},

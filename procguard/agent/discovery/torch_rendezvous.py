@@ -25,6 +25,8 @@ from procguard.wire.rendezvous_messages import CancelCause, CancelKind
 
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
+PURPOSE_WAIT_S = 1.0
+"""How long a failure that would end the job waits for another node's planned restart to explain it."""
 LINGER_S = 5.0
 """How long ``close`` waits for the other nodes, because this process may be hosting their store."""
 
@@ -44,6 +46,7 @@ class TorchRendezvous:
         self._store: Any = None
         self._port: ReservedPort | None = None
         self._cancel_reason, self._cancel_cause = "", CancelCause()
+        self._purpose = ""
         self._succeeded = False
         self._callbacks: list[Callable[[], None]] = []
         self._done = threading.Event()
@@ -61,12 +64,19 @@ class TorchRendezvous:
         self._store = PrefixStore(f"procguard/{generation}", formed.store)
         self._port = ReservedPort()
         own = socket.gethostname(), self._local_world_size, self._restarts, self._port.port
+        if self._purpose:  # before the offer, so that a node that has read all offers finds it
+            self._store.set("planned", json.dumps([self._purpose, self._round.restart_count]))
         self._store.set(f"node/{formed.rank}", json.dumps(own))
         offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
         hosts, sizes, restarts, ports = zip(*offers, strict=True)
         self._restarts, self._cancel_reason, self._cancel_cause = max(restarts), "", CancelCause()
+        purpose = self._purpose = ""
+        if self._store.check(["planned"]):
+            purpose, self._restarts = json.loads(self._store.get("planned"))
         nodes, master = tuple(map(Node, hosts, hosts, sizes)), formed.bootstrap_store_info.master_addr
-        self._round = Round(self._round.number + 1, self._restarts, formed.rank, nodes, master, ports[0])
+        self._round = Round(
+            self._round.number + 1, self._restarts, formed.rank, nodes, master, ports[0], purpose
+        )
         self._done = threading.Event()
         self._watcher = threading.Thread(target=self._watch, args=(self._done,), daemon=True)
         self._watcher.start()
@@ -89,10 +99,22 @@ class TorchRendezvous:
 
     def workers_failed(self, text: str, kind: CancelKind) -> bool:
         """Report a failure to all nodes, and return whether a restart is allowed."""
+        is_last = self._restarts >= self._max_restarts and len(self._round.nodes) > 1
+        if self._await_purpose(PURPOSE_WAIT_S if is_last else 0.0):
+            return True
         self._restarts += 1
         may_restart, host = self._restarts <= self._max_restarts, socket.gethostname()
         self._cancel(f"workers failed on {host}: {text}", CancelCause(kind, host), closed=not may_restart)
         return may_restart
+
+    def restart_for(self, purpose: str) -> None:
+        self._purpose, host = purpose, socket.gethostname()
+        with suppress(Exception):  # the watcher thread reports store failures
+            self._store.set("purpose", purpose)
+        self._cancel(f"{host} requested a {purpose}", CancelCause(node=host))
+
+    def cancel_purpose(self) -> str:
+        return self._purpose
 
     def finished(self) -> None:
         """Report that this node's workers succeeded."""
@@ -122,6 +144,15 @@ class TorchRendezvous:
             self._watcher.join(LINGER_S)
         if self._port:
             self._port.close()
+
+    def _await_purpose(self, timeout_s: float) -> str:
+        deadline = time.monotonic() + timeout_s
+        with suppress(Exception):  # the watcher thread reports store failures
+            while not (is_set := self._store.check(["purpose"])) and time.monotonic() < deadline:
+                time.sleep(POLL_S)
+            if is_set:
+                self._purpose = self._store.get("purpose").decode()
+        return self._purpose
 
     def _cancel(self, reason: str, cause: CancelCause | None = None, *, closed: bool = False) -> None:
         with suppress(Exception):  # every node detects a store failure independently
@@ -155,6 +186,7 @@ class TorchRendezvous:
                 self._succeeded = True
                 break
             if store.add("canceled", 0):
+                self._await_purpose(0.0)
                 if store.check(["cause"]):
                     kind, node = json.loads(store.get("cause"))
                     self._cancel_cause = CancelCause(CancelKind(kind), node)

@@ -14,10 +14,11 @@ from procguard.agent.checks.readiness import Readiness
 from procguard.agent.group import machine
 from procguard.agent.group.machine import Outcome, OutcomeKind
 from procguard.agent.workers.event_lines import EventLines
-from procguard.client.rendezvous.rounds import Rendezvous
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous
 from procguard.errors import NodeUnfit, RendezvousClosed
 from procguard.system.threads import JobThread
-from procguard.wire.rendezvous_messages import CancelKind
+from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +43,8 @@ class RendezvousCalls:
     ) -> None:
         self._checks, self._has_failed = checks, False
         self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
+        self._planned = rendezvous if isinstance(rendezvous, PlannedRestarts) else None
+        self._lighthouse = rendezvous if isinstance(rendezvous, LighthouseRendezvous) else None
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
         """Whether this node is waiting in the rendezvous for other nodes."""
@@ -64,11 +67,28 @@ class RendezvousCalls:
         """Join the next round once this node passes its readiness checks."""
         self._thread.call(self._join)
 
-    def report_failure(self, text: str, kind: CancelKind) -> None:
+    def report_failure(self, text: str, kind: CancelKind, origin: FailureOrigin | None = None) -> None:
         self._has_failed = True
+        if origin and self._lighthouse:
+            self._lighthouse.record_origin(origin)
         self._thread.call(
             lambda: self._post(machine.FailureReported(self._rendezvous.workers_failed(text, kind)))
         )
+
+    def restart_for(self, purpose: str) -> None:
+        """Use instead of ``report_failure`` if the restart must not count. Also posts ``FailureReported``."""
+
+        def restart() -> None:
+            if self._planned:
+                self._planned.restart_for(purpose)
+            self._post(machine.FailureReported(may_restart=True))
+
+        self._thread.call(restart)
+
+    @property
+    def cancel_purpose(self) -> str:
+        """The purpose for which any node has ended the current round, or an empty string."""
+        return self._planned.cancel_purpose() if self._planned else ""
 
     def await_others(self, timeout_s: float) -> None:
         """Report that the local workers have succeeded, and enter the exit barrier."""

@@ -35,6 +35,7 @@ from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
     CancelCause,
     CancelKind,
+    FailureOrigin,
     Finish,
     HostedReplica,
     NodeOffer,
@@ -194,6 +195,20 @@ class LighthouseRendezvous:
             self._session.workers_failed(text, time.monotonic(), kind)
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
+
+    def restart_for(self, purpose: str) -> None:
+        with self._changed:
+            self._session.restart_for(purpose, time.monotonic())
+            self._await_answer(self._options.connect_timeout_s)
+
+    def cancel_purpose(self) -> str:
+        with self._changed:
+            return self._session.cancel_purpose
+
+    def record_origin(self, origin: FailureOrigin) -> None:
+        """Name where this round's failure began. Call it before ``workers_failed`` or ``join``."""
+        with self._changed:
+            self._session.record_origin(origin)
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         with self._changed:
@@ -416,4 +431,6 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
     )
     rank = next(index for index, node in enumerate(nodes) if node.name == name)
     master = formed.nodes[0].offer
-    return Round(formed.id.number, formed.restart_count, rank, nodes, master.address, master.port)
+    return Round(
+        formed.id.number, formed.restart_count, rank, nodes, master.address, master.port, formed.purpose
+    )

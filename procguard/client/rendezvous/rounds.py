@@ -7,7 +7,7 @@ ranks. Each restart of the workers begins a new round. A *run* is the whole job,
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from procguard.wire.rendezvous_messages import CancelCause, CancelKind
 
@@ -34,6 +34,8 @@ class Round(NamedTuple):
     master_addr: str
     master_port: int
     """The configured port, or a port that was free on the first node when that node joined."""
+    purpose: str = ""
+    """The purpose for which the previous round was ended, if any. See ``PlannedRestarts``."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""
@@ -55,6 +57,19 @@ def check_master_reachable(nodes: tuple[Node, ...]) -> str:
         f"{master.name} advertises {master.address}, which {others[0]} cannot reach. Set "
         "--local-addr on that node, or use a non-loopback address for the lighthouse."
     )
+
+
+@runtime_checkable
+class PlannedRestarts(Protocol):
+    """A rendezvous that can restart the workers without a failure. All of ProcGuard's can."""
+
+    def restart_for(self, purpose: str) -> None:
+        """End the round on all nodes. No failure in it counts as a restart, or against a node."""
+        ...
+
+    def cancel_purpose(self) -> str:
+        """Return the purpose for which the current round was ended, or "". Never blocks or raises."""
+        ...
 
 
 class Rendezvous(Protocol):

@@ -19,6 +19,7 @@ from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import (
     CancelCause,
     CancelKind,
+    FailureOrigin,
     Finish,
     NodeOffer,
     NodeReport,
@@ -90,6 +91,13 @@ class NodeSession:
 
     def workers_failed(self, text: str, now: float, kind: CancelKind = CancelKind.WORKER_FAILED) -> None:
         self._change(now, failure=text or "no reason given", failure_kind=kind)
+
+    def restart_for(self, purpose: str, now: float) -> None:
+        self._change(now, purpose=purpose)
+
+    def record_origin(self, origin: FailureOrigin) -> None:
+        """The next change carries it, which is the failure or the request for a round."""
+        self._report = self._report._replace(origin=self._report.origin or origin)
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         """The next periodic report carries these."""
@@ -190,6 +198,11 @@ class NodeSession:
             return CancelCause()
         return status.cancel_cause or cancel_cause_of(status.called_off)
 
+    @property
+    def cancel_purpose(self) -> str:
+        status = self.status
+        return status.purpose if status and self.round and status.round == self.round.id else ""
+
     # --- messages from the lighthouse
 
     def receive(self, message: Message, now: float) -> None:
@@ -217,7 +230,9 @@ class NodeSession:
         own_entry = self.name, self._report.incarnation, self._report.serial
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             self.round = formed.round
-            self._report = self._report._replace(round=formed.round.id.number, offer=None)
+            self._report = self._report._replace(
+                round=formed.round.id.number, offer=None, purpose="", origin=None
+            )
 
     def _on_run_status(self, status: RunStatus, now: float) -> None:
         if self.status is not None and status.epoch < self.status.epoch:

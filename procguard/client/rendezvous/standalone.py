@@ -34,6 +34,7 @@ class StandaloneRendezvous:
         self._next_round = first_round
         self._restart_count = restart_count
         self._port: ReservedPort | None = None
+        self._purpose = ""
         self._lock = threading.Lock()
 
     def join(self) -> Round:
@@ -42,7 +43,8 @@ class StandaloneRendezvous:
             self._release_port()
             self._port = ReservedPort()
             number, self._next_round = self._next_round, self._next_round + 1
-            return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port)
+            purpose, self._purpose = self._purpose, ""
+            return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port, purpose)
 
     def wait_reason(self) -> str:
         """Return why ``join`` is blocked. Always empty, because it never blocks."""
@@ -64,6 +66,12 @@ class StandaloneRendezvous:
             return False
         self._restart_count += 1
         return True
+
+    def restart_for(self, purpose: str) -> None:
+        self._purpose = purpose
+
+    def cancel_purpose(self) -> str:
+        return self._purpose
 
     def finished(self) -> None:
         """Do nothing, because no other node is waiting."""

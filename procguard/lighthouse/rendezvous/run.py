@@ -86,6 +86,7 @@ class Run:
         self.cancel_reason = ""
         """Why the current round was canceled, or empty if it is still running."""
         self._cancel_cause = CancelCause()
+        self._purpose = ""
         self.finished: dict[str, Finish] = {}
         """The nodes whose workers succeeded in the current round, including nodes that have since left."""
         self.failure = ""
@@ -150,6 +151,8 @@ class Run:
     def _apply_new_report(self, name: str, node: Node, report: NodeReport) -> None:
         self._highest_round_number = max(self._highest_round_number, report.round)
         is_in_round = self._rank_of(name, node) is not None
+        if report.purpose and self._is_about_round(name, node, report):
+            self._restart_for(report.purpose, f"{name} requested a {report.purpose}", name)
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
             self.failure = f"workers failed on {name}: {report.failure}"
             self.cancel_round(self.failure, report.failure_kind, name)
@@ -177,7 +180,7 @@ class Run:
 
     def _begin_round(self, round: RoundAssignment) -> None:
         self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
-        self._cancel_cause = CancelCause()
+        self._cancel_cause, self._purpose = CancelCause(), ""
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
@@ -200,6 +203,13 @@ class Run:
         """Cancel the current round. If it is already canceled, keep the original reason."""
         if not self.cancel_reason:
             self.cancel_reason, self._cancel_cause = reason, CancelCause(kind, node)
+
+    def _restart_for(self, purpose: str, reason: str, node: str) -> None:
+        """Cancel the round without a failure. One that a peer has already reported was only a consequence."""
+        if self.failure:
+            self.failure = self.cancel_reason = ""
+        self._purpose = self._purpose or purpose
+        self.cancel_round(reason, node=node)
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
@@ -291,7 +301,8 @@ class Run:
             [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
         )
         self.restart_count += bool(self.failure)
-        formed = RoundAssignment(RoundId(epoch, self._highest_round_number + 1), self.restart_count, nodes)
+        round_id = RoundId(epoch, self._highest_round_number + 1)
+        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose)
         self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
@@ -319,6 +330,7 @@ class Run:
             self.end_reason,
             self.waiting,
             self._cancel_cause,
+            self._purpose,
         )
 
     def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:
