@@ -16,6 +16,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
+from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -34,7 +35,7 @@ from procguard.snapshots.format import (
 )
 from procguard.snapshots.layouts import MANIFEST, STAGED, CommitLayout, RenameLayout
 from procguard.snapshots.outlier_runs import latest_run
-from procguard.snapshots.shared_files import SharedFiles
+from procguard.snapshots.shared_files import Previous, SharedFiles
 from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.interface import ReadInto
 from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
@@ -52,7 +53,6 @@ INLINE_ENTRIES_MAX, INLINE_VALUES_MAX = 250_000, 50_000
 
 A larger checkpoint is published without it.
 """
-_SHOW_PROGRESS_S = 0.25
 _CONCURRENT_READS = 32
 """Hides the latency of a bucket or a network file system, where a commit reads one summary per rank."""
 _PIECE_BYTES = 1 << 20
@@ -292,6 +292,18 @@ class CheckpointDirectory:
         if part.rank in self.staged_ranks(part.step, part.snapshot):
             return
         self._layout.begin(part.step, part.snapshot)
+
+        def with_progress(chunk: Chunk) -> Iterator[bytes | memoryview]:
+            for piece in read(chunk):
+                self._layout.show_progress(part.step, part.snapshot)
+                yield piece
+
+        try:
+            self._stage_files(part, with_progress)
+        finally:
+            self._layout.end_progress(part.step, part.snapshot)
+
+    def _stage_files(self, part: Part, read: ReadChunk) -> None:
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
         non_finite: set[str] = set()
 
@@ -300,7 +312,7 @@ class CheckpointDirectory:
                 return read(chunk)
             return retention.scan(read(chunk), chunk.dtype, partial(non_finite.add, chunk.key))
 
-        chunks, stored = [], self._stage_shared(part, scanned)
+        chunks, stored = [], self._stage_shared(part, scanned, non_finite)
         size = sum(chunk.length + _ARCHIVE_BYTES for chunk in part.chunks if not chunk.is_spare)
         with new_file(dcp_files.data_file(part.rank), size) as file:
             for chunk in part.chunks:
@@ -320,15 +332,24 @@ class CheckpointDirectory:
         with new_file(_index_file(part.rank)) as file:
             file.write(content)
 
-    def _stage_shared(self, part: Part, read: ReadChunk) -> dict[tuple[int, int], Chunk]:
+    def _stage_shared(
+        self, part: Part, read: ReadChunk, non_finite: set[str]
+    ) -> dict[tuple[int, int], Chunk]:
         """Put frozen parameters into files of their own, unless the storage has no hard links."""
         if not isinstance(self.storage, LocalStorage):
             return {}
         root, new_file = self.storage.path, partial(self._layout.new_file, part.step, part.snapshot)
         files = SharedFiles(part, read, root / self._layout.staged(part.step, part.snapshot), new_file)
-        steps = self.steps()
-        files.stage(root / self.place_of(steps[0]) / _index_file(part.rank) if steps else None)
+        files.stage(partial(self._previous, root, part.rank))
+        non_finite.update(files.non_finite)
         return files.stored
+
+    def _previous(self, root: Path, rank: int) -> Previous | None:
+        """Return a rank's part of the newest checkpoint, if its index is intact."""
+        with suppress(OSError, Damaged, UsageError):
+            if (steps := self.steps()) and rank in (parts := self.parts(steps[0])).ranks:
+                return Previous(parts.read(rank), root / self.place_of(steps[0]) / _index_file(rank))
+        return None
 
     def publish(
         self,
@@ -353,6 +374,8 @@ class CheckpointDirectory:
             described = self._prepare_commit(part, sorted(ranks), on_progress)
         except Damaged as error:  # usually, another writer has just published the files
             raise OSError(f"cannot read the staged parts of step {part.step}: {error}") from None
+        finally:
+            self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
         described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
         manifest = msgspec.json.encode(described)
@@ -368,14 +391,11 @@ class CheckpointDirectory:
 
     def _prepare_commit(self, part: Part, ranks: list[int], on_progress: Callable[[], None]) -> _Manifest:
         """Check the staged parts, add DCP's files unless they are large, and return the manifest."""
-        staged, shown_at = self._layout.staged(part.step, part.snapshot), time.monotonic()
+        staged = self._layout.staged(part.step, part.snapshot)
 
         def progress() -> None:
-            nonlocal shown_at
             on_progress()
-            if time.monotonic() - shown_at > _SHOW_PROGRESS_S:
-                self._layout.show_progress(part.step, part.snapshot)
-                shown_at = time.monotonic()
+            self._layout.show_progress(part.step, part.snapshot)
 
         def part_of(rank: int) -> Part:
             progress()

@@ -108,6 +108,8 @@ class Part(Struct, frozen=True):
 
     The lowest rank that shares them, and a digest of this rank's own values.
     """
+    content_ids: dict[str, str] = {}
+    """Random IDs of frozen chunks, by key. A chunk keeps its ID only while it is known to be unchanged."""
 
 
 class TensorNode(NamedTuple):

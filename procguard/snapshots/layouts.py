@@ -6,6 +6,7 @@ small object commits them. Both layouts name a staged checkpoint ``STEP-SNAPSHOT
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import io
 import os
@@ -34,8 +35,12 @@ MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 STAGED = re.compile(r"(\d+)-(.*)")
 ABANDONED_AFTER_S = 3600.0
-SYNC_BYTES = 256 << 20
-"""Call ``fsync`` after this many bytes, so that a slow disk makes steady progress instead of looking hung."""
+SYNC_BYTES_MIN, SYNC_BYTES = 8 << 20, 256 << 20
+SYNC_S = 0.5
+"""How long one ``fsync`` should take, so that a slow disk makes steady progress instead of looking hung."""
+MARKER_S = 0.5
+"""How often a writer on a file system rewrites its progress marker."""
+_MARKER_SUFFIX = ".progress.tmp"
 PROGRESS_S = 1.0
 """How often an upload shows that it is active. GCS allows one write per second to an object."""
 _COMMIT_BYTES_MAX = 1 << 16
@@ -49,13 +54,18 @@ def step_name(step: int) -> str:
 
 
 class RenameLayout:
-    """Stages in ``STAGING``, and publishes by renaming to ``step-N.dcp``."""
+    """Stages in ``STAGING``, and publishes by renaming to ``step-N.dcp``.
+
+    An active writer keeps changing the content of a *progress marker*. NFS caches modification times for up
+    to a minute, but it fetches a changed file's content when the file is opened.
+    """
 
     published = re.compile(r"step-(\d{9,})\.dcp")
 
     def __init__(self, storage: LocalStorage) -> None:
         self._storage, self._path, self._staging = storage, storage.path, storage.path / STAGING
         self._host = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"
+        self._writer, self._progress_at = uuid4().hex[:8], time.monotonic()
 
     def entry_of(self, step: int) -> str:
         """Return the name whose existence means that the step is published."""
@@ -70,6 +80,7 @@ class RenameLayout:
 
     def begin(self, step: int, snapshot: str) -> None:
         """Prepare for ``new_file``, and free the space of writers that were killed on this host."""
+        self._progress_at = time.monotonic()
         for name in self._storage.names(STAGING):
             if name.endswith(f".{self._host}.tmp"):
                 with suppress(OSError), opened(self._staging / name, os.O_RDWR) as descriptor:
@@ -79,20 +90,37 @@ class RenameLayout:
         (self._path / self.staged(step, snapshot)).mkdir(parents=True, exist_ok=True)
 
     def show_progress(self, step: int, snapshot: str) -> None:
-        """Show other writers that this one is active, although it is not writing a file."""
+        """Show other writers that this one is active. Call ``end_progress`` afterward."""
+        if time.monotonic() - self._progress_at > MARKER_S:
+            with suppress(OSError):
+                self._marker(step, snapshot).write_text(uuid4().hex)
+            self._progress_at = time.monotonic()
+
+    def end_progress(self, step: int, snapshot: str) -> None:
         with suppress(OSError):
-            os.utime(self._path / self.staged(step, snapshot))
+            self._marker(step, snapshot).unlink()
+
+    def _marker(self, step: int, snapshot: str) -> Path:
+        return self._staging / f"{step}-{snapshot}.{self._writer}{_MARKER_SUFFIX}"
 
     def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
         """Map names in ``STAGING`` to versions. Each costs a request, so those beyond ``limit`` are None."""
         names = sorted(filter(is_relevant, self._storage.names(STAGING)))
+        names.sort(key=lambda name: not name.endswith(_MARKER_SUFFIX))
         versions: dict[str, str | None] = dict.fromkeys(names)
         for name in names[:limit]:
             try:
-                versions[name] = str((self._staging / name).stat().st_mtime_ns)
-            except FileNotFoundError:
+                versions[name] = self._version_of(name)
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE):
+                    raise
                 del versions[name]
         return versions
+
+    def _version_of(self, name: str) -> str:
+        if name.endswith(_MARKER_SUFFIX):
+            return repr(self._storage.read(f"{STAGING}/{name}", _COMMIT_BYTES_MAX))
+        return str((self._staging / name).stat().st_mtime_ns)  # release 13b36b59 writes no markers
 
     def unpublished(self) -> set[tuple[int, str]]:
         """Return the step and snapshot of each checkpoint that was begun and never published."""
@@ -193,6 +221,9 @@ class CommitLayout:
             with suppress(OSError):
                 self.begin(step, snapshot)
 
+    def end_progress(self, step: int, snapshot: str) -> None:
+        """Keep the object, because it leads ``remove_staged`` to the files."""
+
     def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
         return {each.name: each.version for each in self._storage.entries(STAGING) if is_relevant(each.name)}
 
@@ -263,13 +294,18 @@ class CommitLayout:
 class SyncedFile(io.BufferedWriter):
     def __init__(self, path: Path) -> None:
         super().__init__(io.FileIO(path, "x"))
-        self._dirty = 0
+        self._dirty, self._dirty_max = 0, SYNC_BYTES_MIN
 
     def write(self, data: Any) -> int:
         count = super().write(data)
         self._dirty += count
-        if self._dirty >= SYNC_BYTES:
+        if self._dirty >= self._dirty_max:
+            began = time.monotonic()
             self.sync()
+            if time.monotonic() - began < SYNC_S:
+                self._dirty_max = min(2 * self._dirty_max, SYNC_BYTES)
+            else:
+                self._dirty_max = max(self._dirty_max // 2, SYNC_BYTES_MIN)
         return count
 
     def sync(self) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from procguard.env import Variable
+from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 
 HEADROOM_FRACTION = 0.1
 """The fraction of the machine's memory, and of each cgroup limit, that snapshots must leave free."""
@@ -23,7 +27,7 @@ def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
     """Return how many more bytes snapshots may allocate under the tightest machine or cgroup limit.
 
     ``processes`` is the number of training processes on this node. The result leaves room for each of them to
-    grow back to its peak RSS, assuming that they all use as much memory as the calling process.
+    grow back to its peak, assuming that they all use as much memory as the calling process.
     """
     machine = _read_stats(root / "proc/meminfo")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]
@@ -32,9 +36,26 @@ def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
 
 
 def below_peak_bytes(root: Path = Path("/")) -> int:
-    """Return how far the calling process's RSS is below its peak."""
+    """Return how far the calling process's memory is below its peak.
+
+    If the launcher has measured the peak, only anonymous memory counts. Otherwise, mapped files count too.
+    """
     own = _read_stats(root / "proc/self/status")
+    if isinstance(socket_path := Variable(SOCKET_ENV_VAR, str).read(os.environ), str):
+        with suppress(OSError, ValueError):
+            peak = int(peak_file(socket_path, os.getpid()).read_text())
+            return max(0, peak - (own.get("RssAnon", 0) << 10))
     return (own.get("VmHWM", 0) - own.get("VmRSS", 0)) << 10
+
+
+def anonymous_bytes(pid: int) -> int:
+    """Return the resident memory of a process, without mapped files and shared memory such as snapshots."""
+    return _read_stats(Path(f"/proc/{pid}/status")).get("RssAnon", 0) << 10
+
+
+def peak_file(socket_path: str, pid: int) -> Path:
+    """Return the file in which the snapshot server at ``socket_path`` keeps a worker's peak."""
+    return Path(socket_path).with_name(f"peak-{pid}")
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:

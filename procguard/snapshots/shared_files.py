@@ -1,7 +1,8 @@
 """Shares the files of frozen parameters between the checkpoints on a file system, through hard links.
 
-A file is linked only if it equals, byte for byte, what would otherwise be written. So neither a changed
-parameter nor a damaged file reaches a new checkpoint.
+A chunk is unchanged if it has the same entry in ``Part.content_ids`` as in the previous checkpoint, and its
+file has not been modified since. Any other chunk is compared with the file byte for byte, as all are in the
+first checkpoint after a restart.
 
 A rank and its launcher may stage one part concurrently, and group its chunks differently. A file is therefore
 named after its chunks, so that files with equal names have equal contents.
@@ -16,18 +17,23 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import BinaryIO, NamedTuple, cast
 
-import msgspec
 from msgspec.structs import replace
 
 from procguard.snapshots.dcp_files import data_file, write_tensor
-from procguard.snapshots.format import INDEX_BYTES_MAX, Chunk, Part
-from procguard.system.decoding import resolved
+from procguard.snapshots.format import Chunk, Part
 from procguard.system.files import opened
 
 SHARED_BYTES_MIN = 1 << 20
 """Less frozen data than this stays in the rank's main file."""
+
+
+class Previous(NamedTuple):
+    """A rank's part of the newest checkpoint, and the file that it was read from."""
+
+    part: Part
+    index: Path
 
 
 class SharedFiles:
@@ -38,6 +44,7 @@ class SharedFiles:
 
     Attributes:
         stored: the chunks as they were staged, by their start and length in the snapshot.
+        non_finite: the keys of the chunks that were not read, and are known to hold NaN or an infinity.
     """
 
     def __init__(
@@ -50,17 +57,21 @@ class SharedFiles:
         self._rank, self._read, self._staged, self._new_file = part.rank, read, staged, new_file
         self._pending = _distinct(each for each in part.chunks if each.is_frozen and not each.is_spare)
         self.stored: dict[tuple[int, int], Chunk] = {}
+        self.non_finite: set[str] = set()
+        self._content_ids = part.content_ids
 
-    def stage(self, previous_index: Path | None) -> None:
-        """``previous_index`` is the index file of this rank in the newest checkpoint."""
+    def stage(self, read_previous: Callable[[], Previous | None]) -> None:
         if sum(each.length for each in self._pending.values()) < SHARED_BYTES_MIN:
             return
-        if previous_index is not None:
-            for number, chunks in _files_in(previous_index).items():
-                self._reuse(previous_index.with_name(data_file(self._rank, number)), chunks)
+        if (previous := read_previous()) is not None:
+            unchanged = {key for key, _ in self._content_ids.items() & previous.part.content_ids.items()}
+            self.non_finite = unchanged.intersection(previous.part.non_finite, self._pending)
+            for number, chunks in _files_in(previous.part).items():
+                path = previous.index.with_name(data_file(self._rank, number))
+                self._reuse(path, chunks, unchanged if _is_untouched(path, chunks, previous.index) else set())
         self._write([*self._pending.values()])
 
-    def _reuse(self, path: Path, earlier: Sequence[Chunk]) -> None:
+    def _reuse(self, path: Path, earlier: Sequence[Chunk], unchanged: set[str]) -> None:
         """Link a file. If that is impossible, give its unchanged chunks a file that can be linked later."""
         equal: list[tuple[Chunk, Chunk]] = []
         with suppress(OSError), opened(path, os.O_RDONLY) as descriptor:
@@ -70,9 +81,10 @@ class SharedFiles:
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             position = 0
             for old in earlier:
-                if (chunk := self._pending.get(old.key)) and (
-                    found := self._find(chunk, descriptor, position)
-                ):
+                chunk = self._pending.get(old.key)
+                if chunk and chunk.key in unchanged:
+                    equal.append((chunk, old))
+                elif chunk and (found := self._find(chunk, descriptor, position)):
                     equal.append((chunk, found))
                 position += old.record[1]
             if len(equal) == len(earlier):
@@ -86,13 +98,9 @@ class SharedFiles:
 
     def _find(self, chunk: Chunk, descriptor: int, position: int) -> Chunk | None:
         """Return the chunk with its location, if the file has its archive at ``position``."""
-
-        def should_continue(_: object) -> bool:
-            os.utime(self._staged)  # shows other writers that this one is active
-            return file.is_equal
-
         file = _Comparison(descriptor, position)
-        location = write_tensor(cast(BinaryIO, file), chunk, takewhile(should_continue, self._read(chunk)))
+        pieces = takewhile(lambda _: file.is_equal, self._read(chunk))
+        location = write_tensor(cast(BinaryIO, file), chunk, pieces)
         return replace(chunk, **location._asdict()) if file.is_equal else None
 
     def _write(self, chunks: Sequence[Chunk]) -> None:
@@ -131,15 +139,21 @@ def _distinct(chunks: Iterable[Chunk]) -> dict[str, Chunk]:
     return {chunk.key: chunk for chunk in first.values()}
 
 
-def _files_in(index: Path) -> dict[int, list[Chunk]]:
-    """Return the chunks of each shared file. The index needs no checksum, since the data is compared."""
+def _files_in(part: Part) -> dict[int, list[Chunk]]:
+    """Return the chunks of each shared file."""
     files: dict[int, list[Chunk]] = {}
-    with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError):
-        is_usable = index.is_file() and index.stat().st_size <= INDEX_BYTES_MAX
-        chunks = msgspec.json.decode(index.read_bytes(), type=resolved(Part)).chunks if is_usable else ()
-        for chunk in _distinct(each for each in chunks if each.file).values():
-            files.setdefault(chunk.file, []).append(chunk)
+    for chunk in _distinct(each for each in part.chunks if each.file).values():
+        files.setdefault(chunk.file, []).append(chunk)
     return files
+
+
+def _is_untouched(path: Path, chunks: Sequence[Chunk], index: Path) -> bool:
+    """Return whether a file has the size of its chunks, and is not newer than the index that lists them."""
+    with suppress(OSError):
+        status = path.stat()
+        has_size = status.st_size == sum(each.record[1] for each in chunks)
+        return has_size and status.st_mtime_ns <= index.stat().st_mtime_ns
+    return False
 
 
 def _number_of(chunks: Sequence[Chunk]) -> int:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
+from math import inf
 from pathlib import Path
 
 from procguard.errors import CheckpointError, ProcGuardError
@@ -23,6 +24,7 @@ from procguard.snapshots.owners import running_sessions
 from procguard.snapshots.slots import session_of
 
 POLL_S = 0.02
+REPORT_S = 0.25
 
 _log = logging.getLogger(__name__)
 
@@ -52,9 +54,23 @@ def free_space(directory: CheckpointDirectory, part: Part, *, is_only_write: boo
 
 
 class Write:
-    """One rank's write of one checkpoint. ``keep`` is the number of checkpoints to retain on disk."""
+    """One rank's write of one checkpoint. ``keep`` is the number of checkpoints to retain on disk.
 
-    def __init__(self, directory: CheckpointDirectory, step: int, keep: int) -> None:
+    Args:
+        on_progress: called every ``REPORT_S`` while ``write`` makes progress.
+
+    Attributes:
+        recurring_s: how long ``write`` took, without the frozen chunks that later checkpoints will link.
+    """
+
+    def __init__(
+        self,
+        directory: CheckpointDirectory,
+        step: int,
+        keep: int,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_progress, self._reported_at, self.recurring_s = on_progress, -inf, 0.0
         self._directory, self.step, self._keep = directory, step, keep
         self.is_published = False
         self.error: str | None = None
@@ -90,13 +106,21 @@ class Write:
 
     def write(self, part: Part, read: ReadChunk) -> None:
         """Stage a part, and publish the checkpoint if all other parts are already staged."""
+        linked = part.content_ids if isinstance(self._directory.path, Path) else {}
+        began, frozen_s = time.monotonic(), 0.0
 
         def pieces(chunk: Chunk) -> Iterator[bytes | memoryview]:
+            nonlocal frozen_s
+            chunk_began = time.monotonic()
             for piece in read(chunk):
+                self._report_progress()
                 yield piece
                 self._progress()
+            if chunk.key in linked:
+                frozen_s += time.monotonic() - chunk_began
 
-        self.is_published = self._directory.write(part, pieces, self._keep, on_progress=self._record_progress)
+        self.is_published = self._directory.write(part, pieces, self._keep, on_progress=self._report_progress)
+        self.recurring_s = time.monotonic() - began - frozen_s
 
     def await_others(self, idle_timeout_s: float, check: Callable[[], None] = lambda: None) -> None:
         """Wait until the checkpoint is published, or all its writers have been idle for ``idle_timeout_s``.
@@ -118,6 +142,12 @@ class Write:
         if self._canceled.is_set():
             raise CheckpointError("the write was canceled")
         self._record_progress()
+
+    def _report_progress(self) -> None:
+        self._record_progress()
+        if self._progress_at - self._reported_at >= REPORT_S:
+            self._reported_at = self._progress_at
+            self._on_progress()
 
     def _record_progress(self) -> None:
         self._progress_at = time.monotonic()

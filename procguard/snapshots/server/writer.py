@@ -16,6 +16,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.handover import STALL_S, Handover
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.server.store import SnapshotStore
+from procguard.snapshots.server.worker_writes import WorkerWrites
 from procguard.snapshots.slots import Overwritten, Snapshot
 from procguard.snapshots.storage.locations import Location
 from procguard.system.logs import once_per_console
@@ -44,8 +45,8 @@ class SnapshotWriter:
         saved_mirror_step: the store's ``mirrored_step`` when a mirrored snapshot was last found on disk.
     """
 
-    def __init__(self, store: SnapshotStore) -> None:
-        self._store = store
+    def __init__(self, store: SnapshotStore, workers: WorkerWrites | None = None) -> None:
+        self._store, self._workers = store, workers or WorkerWrites()
         self.relaunch_step: int | None = None
         self.saved_mirror_step: int | None = None
         self._lock = threading.Lock()
@@ -147,6 +148,7 @@ class SnapshotWriter:
 
         Normally, this writes once, after the workers have exited and ``close`` is called. If that takes
         longer than ``GRACE_S``, for example because a worker is hung, it writes early and again on ``close``.
+        The early write yields to workers that are writing, because both share the disk's bandwidth.
         """
         handovers: dict[Location, Handover] = {}
         for directory in self._directories():
@@ -159,7 +161,10 @@ class SnapshotWriter:
         while True:
             for directory in self._directories():
                 handover = handovers.get(directory.path) or Handover(directory)
-                self._write_newest(directory, handover, self._record_progress)
+                if not is_last:
+                    self._yield_to_workers(handover)
+                    self._yield_to_other_nodes(directory, handover)
+                self._write_newest(directory, handover, partial(self._yield_to_workers, handover))
             if is_last:
                 break
             is_last = self._closing.wait()
@@ -169,6 +174,24 @@ class SnapshotWriter:
                     self.relaunch_step = max(directory.steps(), default=0)
         for path, step in tuple(self._finished_steps.items()):
             self._add_dcp_metadata(CheckpointDirectory(path), step)
+
+    def _yield_to_workers(self, handover: Handover) -> None:
+        """Block while this node's workers report that their own write makes progress."""
+        while self._workers.idle_s < GRACE_S and not self._closing.wait(POLL_S):
+            handover.record_progress()
+        self._record_progress()
+
+    def _yield_to_other_nodes(self, directory: CheckpointDirectory, handover: Handover) -> None:
+        """If this node's parts are staged, write no older snapshot while other nodes are staging theirs."""
+        with logging_bugs(), suppress(OSError):  # the write reports a failing disk
+            if not (snapshots := self._unsaved(directory)):
+                return
+            newest = snapshots[0]
+            if newest.by_rank.keys() <= directory.staged_ranks(newest.step, newest.name):
+                activity = WriterActivity(directory, GRACE_S, lambda name: newest.name in name)
+                while not (self._closing.is_set() or activity.has_stopped()):
+                    handover.record_progress()
+                    activity.pause()
 
     def _add_dcp_metadata(self, directory: CheckpointDirectory, step: int) -> None:
         try:

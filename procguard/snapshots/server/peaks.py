@@ -1,0 +1,62 @@
+"""Measures the peak of each worker's anonymous memory, for which snapshots must leave room.
+
+The kernel records only the peak of all resident pages. That includes mapped weight files, which the ranks
+share and the kernel can drop. The launcher takes the samples, because it sees a worker from its start.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from procguard.snapshots.memory import anonymous_bytes, peak_file
+from procguard.system.threads import start_thread
+
+PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 10.0
+PAUSE_FRACTION = 0.01
+"""Samples become rarer with time, because memory peaks while a model loads and in the first steps."""
+
+
+class MemoryPeaks:
+    """Keeps each worker's peak in a file next to the server's socket, whose path ``socket_path`` returns."""
+
+    def __init__(self, pids: Callable[[], Iterable[int]], socket_path: Callable[[], str]) -> None:
+        self._pids, self._socket_path = pids, socket_path
+        self._peaks: dict[Path, int] = {}
+        self._began_at, self._is_closed = time.monotonic(), False
+        self._wakeup = threading.Event()
+        self._thread = start_thread("procguard-memory", self._run)
+
+    def expect_growth(self) -> None:
+        """Sample frequently again. Call when workers start, and when they begin to train."""
+        self._began_at = time.monotonic()
+        self._wakeup.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._wakeup.set()
+        self._thread.join(PAUSE_S_MAX)
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            if socket_path := self._socket_path():
+                self._sample({peak_file(socket_path, pid): pid for pid in self._pids()})
+            pause_s = PAUSE_FRACTION * (time.monotonic() - self._began_at)
+            self._wakeup.wait(min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX))
+            self._wakeup.clear()
+
+    def _sample(self, pids: dict[Path, int]) -> None:
+        for file in self._peaks.keys() - pids.keys():
+            del self._peaks[file]
+            with suppress(OSError):
+                file.unlink()
+        for file, pid in pids.items():
+            with suppress(OSError):  # the worker has exited, or will use the kernel's peak
+                if (used := anonymous_bytes(pid)) > self._peaks.get(file, 0):
+                    temporary = file.with_suffix(".new")
+                    temporary.write_text(str(used))
+                    temporary.replace(file)
+                    self._peaks[file] = used
