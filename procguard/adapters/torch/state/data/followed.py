@@ -190,7 +190,7 @@ class FollowedLoader:
                 batches.source = iter(())
             else:
                 batches.source = self.iterate()
-            return self._replayed(batches.source, latest)
+            return self._replayed(batches.source, latest, position.get("omitted", 0))
 
         # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
         is_current = saved["is_open"] and saved["number"] > 0
@@ -202,7 +202,7 @@ class FollowedLoader:
             self._wrappers.apply(saved["wrappers"])
         batches.held, self.length = deque(latest), self.measure()
 
-    def _replayed(self, source: Iterator[Any], latest: deque[Any]) -> Iterator[Any]:
+    def _replayed(self, source: Iterator[Any], latest: deque[Any], omitted: int) -> Iterator[Any]:
         number = 0
         with suppress(StopIteration):
             while True:
@@ -210,7 +210,7 @@ class FollowedLoader:
                 latest.append(batch := next(source))
                 if self._is_custom and not number:
                     self._first_checksums = _checksums(batch)
-                number += 1
+                number += 1 if number else 1 + omitted
                 yield None
 
     def _restore_random(self, number: int) -> None:

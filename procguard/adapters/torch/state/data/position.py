@@ -11,7 +11,9 @@ from typing import Any
 
 from procguard.adapters.torch.state import findings
 from procguard.adapters.torch.state.attributes import Attributes, empty_record
+from procguard.adapters.torch.state.data import dispatch
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
+from procguard.adapters.torch.state.data.progress import ReplayProgress
 from procguard.adapters.torch.state.data.records import (
     LoaderRecord,
     OtherLoadersRecord,
@@ -19,7 +21,8 @@ from procguard.adapters.torch.state.data.records import (
     StatefulRecord,
     new_pass,
 )
-from procguard.adapters.torch.state.data.tracker import LOOKAHEAD, LoaderTracker, listening
+from procguard.adapters.torch.state.data.tracker import LoaderTracker, listening
+from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD
 from procguard.adapters.torch.state.data.workers import loader_attributes
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.adapters.torch.state.rng import generator_state, restore_generators
@@ -72,6 +75,7 @@ class DataPosition:
         if tracker not in self._trackers:
             self._trackers[tracker] = tracker.total
             tracker.first_batch.generators = self._generators
+            tracker.report_progress = self._report_progress
             tracker.resume = self._pending.pop(0) if self._pending else None
 
     def save(self, batches: int, loaders: Sequence[Any], *, untrained: int = 0) -> PositionRecord:
@@ -79,10 +83,7 @@ class DataPosition:
 
         The replay really loads the last ``untrained`` of them.
         """
-        trained = batches - untrained
-        ahead = {tracker: tracker.total - before - trained for tracker, before in self._trackers.items()}
-        skips = all(0 <= count <= LOOKAHEAD and not tracker.is_stream for tracker, count in ahead.items())
-        records = [tracker.save(trained, count if skips else None) for tracker, count in ahead.items()]
+        records, omitted = self._save_trackers(batches - untrained, untrained, loaders)
         if not records:
             records = [
                 each.save_between_passes(with_attributes=not self.is_finished) for each in self._earlier
@@ -97,8 +98,30 @@ class DataPosition:
         if self._others is not None:
             others = self._others.save(except_for=[*self._trackers, *self._earlier])
         return PositionRecord(
-            batches=batches, rng=self._rng, loaders=records, stateful=stateful, others=others, is_exact=True
+            batches=batches,
+            rng=self._rng,
+            loaders=records,
+            stateful=stateful,
+            others=others,
+            is_exact=True,
+            omitted=omitted,
         )
+
+    def _save_trackers(
+        self, trained: int, untrained: int, loaders: Sequence[Any]
+    ) -> tuple[list[LoaderRecord], int]:
+        """Also return how many fetches a replay omits."""
+        loads = dispatch.loads_per_batch(loaders)
+        if loads and trained >= 2 and untrained < LOOKAHEAD:
+            return [
+                each.save_dispatched((trained - 1) * loads, loads) for each in self._trackers
+            ], trained - 2
+        ahead = {tracker: tracker.total - before - trained for tracker, before in self._trackers.items()}
+        skips = dispatch.dispatcher_in(loaders) is None and all(
+            0 <= count <= LOOKAHEAD and (tracker.is_seekable or not tracker.is_stream)
+            for tracker, count in ahead.items()
+        )
+        return [tracker.save(trained, count if skips else None) for tracker, count in ahead.items()], 0
 
     def return_to(
         self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate, *, compares: bool = True
@@ -113,7 +136,7 @@ class DataPosition:
             saved = {**saved, "loaders": [{**each, "first_batch": None} for each in saved["loaders"]]}
         records = saved["loaders"]
         if saved["stateful"] is None:
-            iterator = self._replay_or_reload(saved, iterate)
+            iterator = self._replay_or_reload(saved, loaders, iterate)
         else:
             for loader, own in zip(loaders, saved["stateful"], strict=True):
                 loader.load_state_dict(decoded(own["state"]))
@@ -122,7 +145,7 @@ class DataPosition:
                 self._attributes_of(loader).apply(own["attributes"])
         for tracker, record in zip(self._trackers, records, strict=False):
             if (current := record["current_pass"]) is not None and current["check"] is not None:
-                tracker.attributes.apply(record["attributes"], iterated=True)
+                tracker.attributes.apply(record["attributes"], iterated=not tracker.has_used_bookmark)
                 if compares:
                     kind = int(tracker.is_stream)  # a stream has no indices
                     _compare_order(current["check"][kind], tracker.check[kind])
@@ -132,8 +155,10 @@ class DataPosition:
             _log.warning(LOST_WORKERS, "the training loader")
         return iterator
 
-    def _replay_or_reload(self, saved: PositionRecord, iterate: Iterate) -> Iterator[Any]:
-        start, batches, records = saved["rng"], saved["batches"], saved["loaders"]
+    def _replay_or_reload(
+        self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate
+    ) -> Iterator[Any]:
+        start, batches, records = saved["rng"], saved["batches"] - saved.get("omitted", 0), saved["loaders"]
         try:
             iterator = self._replay(start, batches, records, iterate)
         except Exception as error:  # any error can come from code that reads the placeholders
@@ -150,7 +175,7 @@ class DataPosition:
         # So it is used only if the replay has shown that the attributes are not enough.
         pairs = list(zip(self._trackers, records, strict=False))
         differing = [each for each, record in pairs if _has_gone_astray(each, record) and saved["is_exact"]]
-        if not differing:
+        if not dispatch.agreed(loaders, bool(differing)):
             return iterator
         for each in differing:
             each.loads_iterated = True
@@ -166,11 +191,14 @@ class DataPosition:
             restore_generators(start, 0)
         with self.fetching():
             iterator = iterate()
-        for _ in range(batches):
+        # With placeholders, the time goes into one fetch, which shows its own progress.
+        is_skipping = any(each["current_pass"] and each["current_pass"]["skipped"] for each in records)
+        progress = ReplayProgress(0 if is_skipping else batches, self._report_progress)
+        for number in range(batches):
             with self.fetching():
                 if not list(islice(iterator, 1)):
                     break
-            self._report_progress()
+            progress.update(number + 1)
         return iterator
 
 
@@ -180,7 +208,9 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
     for current in filter(None, (each["current_pass"] for each in saved["loaders"])):
         own = new_pass(current["start"])
         own["draws"] = {number: each for number, each in current["draws"].items() if not number}
-        own["skipped"] = own["placeholders"] = batches if current["placeholders"] else 0
+        own["skipped"] = own["placeholders"] = (
+            batches if current["placeholders"] and not current.get("stream") else 0
+        )
         records.append(LoaderRecord(attributes=empty_record(), current_pass=own, workers=None, total=0))
     return PositionRecord(
         batches=batches,
@@ -205,16 +235,17 @@ def _compare_order(saved: int, replayed: int) -> None:
 def _without_skipping(record: LoaderRecord) -> LoaderRecord:
     changed = record.copy()
     if record["current_pass"] is not None:
-        changed["current_pass"] = {**record["current_pass"], "skipped": 0, "placeholders": 0}
-    if record["workers"] is not None:
+        changed["current_pass"] = {**record["current_pass"], "skipped": 0, "placeholders": 0, "stream": None}
+    is_stream = record["current_pass"] is not None and record["current_pass"].get("stream")
+    if record["workers"] is not None and not is_stream:  # a stream has the states from the start of its pass
         changed["workers"] = {**record["workers"], "states": {}}
     return changed
 
 
 def _has_gone_astray(tracker: LoaderTracker, record: LoaderRecord) -> bool:
-    return record["current_pass"] is not None and tracker.attributes.has_other_iterated_state(
-        record["attributes"]
-    )
+    if record["current_pass"] is None or tracker.has_used_bookmark:
+        return False
+    return tracker.attributes.has_other_iterated_state(record["attributes"])
 
 
 def _attributes_of(loader: Any) -> Attributes:

@@ -21,7 +21,38 @@ class RandomState(TypedDict):
     """Those of the dataset, the sampler and the collate function."""
 
 
-class PassRecord(TypedDict):
+class Bookmark(TypedDict):
+    """A stream's own state, and what proves in a resume that the state is exact."""
+
+    batch: int
+    """How many batches its reader had loaded."""
+    states: Any
+    random: RandomState
+    later_rng: list[dict[str, Any]]
+    """The global RNG state before each further batch of ``checksums``. Empty in a worker."""
+    members: dict[str, dict[str, str]]
+    """The stream's attributes after the next batch. See ``stream_members``."""
+    checksums: list[list[int]]
+    """Those of the next batches."""
+
+
+class StreamRecord(TypedDict):
+    """The skipped batches of a stream."""
+
+    batches: list[int]
+    """How many of them each reader has loaded."""
+    bookmarks: list[Bookmark | None]
+    """Each reader's latest."""
+    head: list[int]
+    """The readers of the first batches, as far as a resume delivers those again."""
+    next_reader: int
+
+
+class _OptionalPassEntries(TypedDict, total=False):
+    stream: StreamRecord | None
+
+
+class PassRecord(_OptionalPassEntries):
     start: RandomState
     draws: dict[int, RandomState]
     """The state before the first draw, and before each one that was made ahead of the training loop."""
@@ -84,7 +115,12 @@ class OtherLoadersRecord(TypedDict):
     """The descriptions under which a loader has had several passes."""
 
 
-class PositionRecord(TypedDict):
+class _OptionalPositionEntries(TypedDict, total=False):
+    omitted: int
+    """How many of the batches after the first a replay does not fetch. See ``dispatch``."""
+
+
+class PositionRecord(_OptionalPositionEntries):
     batches: int
     """How many batches of this epoch the training loop has received."""
     rng: dict[str, Any] | None

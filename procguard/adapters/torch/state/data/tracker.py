@@ -10,7 +10,6 @@ import os
 import threading
 import weakref
 import zlib
-from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import cache
@@ -18,26 +17,29 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import rng
-from procguard.adapters.torch.state.attributes import AttributesRecord, Selector, empty_record
+from procguard.adapters.torch.state.attributes import Selector, empty_record
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
+    Bookmark,
     LoaderRecord,
     PassRecord,
     RandomState,
     WorkersRecord,
     new_pass,
 )
+from procguard.adapters.torch.state.data.stream_log import Ask, StreamLog
+from procguard.adapters.torch.state.data.streams import StreamReader
+from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD, WorkerLog
 from procguard.adapters.torch.state.data.workers import Worker, WorkerState, is_cheap, loader_attributes
 from procguard.adapters.torch.state.graph import Node
 
-LOOKAHEAD = 2
-"""How many batches a wrapper, such as Accelerate's, may hold that the training loop has not received."""
 CHECKED_ELEMENTS = 64
 
 
@@ -49,6 +51,8 @@ class LoaderTracker:
         loads_iterated: whether a resume gives streams and samplers their declared state before its replay.
         total: the batches that all passes have yielded.
         check: changes if the pass yields other data.
+        must_seek: whether the iterator has to call ``seek`` before it loads a batch.
+        head: the first batches of a stream, which the iterator yields before those after the ``seek``.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
@@ -63,13 +67,20 @@ class LoaderTracker:
         self.total, self.check = 0, [0, 0]
         self._initial_order = self.attributes.capture(_is_order, declared=False)
         self._rng = rng.FrequentReader()
-        self._workers = _Workers(is_persistent=bool(loader.persistent_workers and loader.num_workers))
+        self._workers = WorkerLog(is_persistent=bool(loader.persistent_workers and loader.num_workers))
         self._is_read_ahead = not (loader.num_workers or self.is_stream)
         """Whether a wrapper may load samples in this process before the training loop wants them."""
         self._was_ahead = False
         self._yielded = self._drawn = self._placeholders = 0
         self._replayed: PassRecord | None = None
         self._draws: dict[int, RandomState] = {}
+        self.is_seekable, self._readers = loaders.is_seekable(loader), loader.num_workers or 1
+        self.must_seek = self.has_used_bookmark = False
+        self.head: list[Any] = []
+        self.report_progress: Callable[[], None] = lambda: None
+        ranks = dist.get_world_size() if dist.is_initialized() else 1
+        self._history = (LOOKAHEAD + 1) * ranks if self.is_stream else LOOKAHEAD
+        """How many draws a resume may have to repeat. One rank can read a stream for all."""
 
     def rewind(self) -> None:
         """Undo a pass that a restarted framework has begun before the resume."""
@@ -99,7 +110,8 @@ class LoaderTracker:
         if resume is not None and (first_batch := resume.get("first_batch")):
             with self.loading():
                 self.first_batch.compare(loader, first_batch)
-        return Worker(loader, {} if saved is None else saved["states"])
+        seeks = current is not None and current.get("stream") is not None
+        return Worker(loader, {} if saved is None else saved["states"], seeks=seeks)
 
     def choose_base_seed(self, drawn: int) -> int:
         saved = None if self.resume is None else self.resume["workers"]
@@ -121,6 +133,31 @@ class LoaderTracker:
         self._start, self._draws = self._whole_state(), {}
         self._yielded, self._drawn, self.check = 0, 0, [0, 0]
         self._placeholders = 0 if replayed is None else replayed["placeholders"]
+        stream = None if replayed is None else replayed.get("stream")
+        self._stream = StreamLog(self._readers, self._history, stream)
+        self.must_seek, self.has_used_bookmark = self.is_seekable and stream is not None, False
+
+    def stream_reader(self, dataset: Any, open_fetcher: loaders.OpenFetcher) -> StreamReader:
+        return StreamReader(
+            dataset,
+            open_fetcher,
+            self.attributes,
+            lambda: self._state(is_cheap, declared=False),
+            shares_rng=True,
+            is_resuming=self.must_seek,
+        )
+
+    def seek(self, ask: Ask, index: Any) -> int:
+        """Move a stream past the batches that were trained before the resume. Return whose turn it is."""
+        assert self._replayed is not None
+        self.must_seek = False
+        self.head, replies = self._stream.seek(ask, index, self.report_progress)
+        self.has_used_bookmark = any(each.has_used_bookmark for each in replies)
+        self._drawn = self._yielded = self._replayed["skipped"]
+        self.total += self._yielded if self.head else 0
+        for state in filter(None, (each.worker_state for each in replies)):
+            self._workers.record(self._yielded - 1, state)
+        return self._stream.next_reader
 
     def draw(self, next_index: Callable[[], Any]) -> Any:
         if self.is_stream and self._has_workers and self._drawn:
@@ -164,14 +201,15 @@ class LoaderTracker:
     def loading(self) -> AbstractContextManager[None]:
         return listening(None)  # a dataset may iterate over a loader of its own
 
-    def record(self, batch: Any, sent: WorkerState | None = None) -> None:
+    def record(self, batch: Any, sent: WorkerState | None = None, bookmark: Bookmark | None = None) -> None:
         self.first_batch.arrived(batch)
         if sent is not None:
             self._workers.record(self._yielded, sent)
         if self.is_stream:
+            self._stream.record(0 if sent is None else sent.worker, bookmark)
             self.check[1] = sample_checksum(internals.tree_leaves(getattr(batch, "data", batch))[:4])
         self._yielded, self.total = self._yielded + 1, self.total + 1
-        for number in [each for each in self._draws if 0 < each < self._yielded - LOOKAHEAD]:
+        for number in [each for each in self._draws if 0 < each < self._yielded - self._history]:
             del self._draws[number]
 
     def set_idle(self, is_idle: bool) -> None:
@@ -187,21 +225,39 @@ class LoaderTracker:
             received: how many batches the training loop has received.
             ahead: how many more a wrapper holds. None if a resume must load every batch again.
         """
-        attributes = self.attributes.save()
-        skipped = 0 if ahead is None else max(0, self._yielded - ahead)
         if ahead:
             self._was_ahead = True
         self._is_read_ahead &= self._was_ahead or not received
+        if ahead is None:
+            return self._save_pass(0, 0, loads_all=True)
+        skipped = max(0, self._yielded - ahead)
+        # A stream has no indices to compare, so its last batch is loaded for the check.
+        loaded = min(1, skipped, received) if self.is_stream else 0
+        return self._save_pass(skipped - loaded, received - loaded)
+
+    def save_dispatched(self, skipped: int, head: int) -> LoaderRecord:
+        """Like ``save``. A resume yields the first ``head`` of the ``skipped`` batches again."""
+        return self._save_pass(min(skipped, self._yielded), 0, head=head)
+
+    def _save_pass(
+        self, skipped: int, placeholders: int, *, head: int = 0, loads_all: bool = False
+    ) -> LoaderRecord:
+        attributes, stream = self.attributes.save(), None
+        if self.is_stream and skipped:
+            stream = self._stream.save(skipped, head)
+            stream["bookmarks"] = [self._stored_bookmark(each) for each in stream["bookmarks"]]
         draws = {number: each for number, each in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),
             draws={number: self._stored(each) for number, each in draws.items()},
             skipped=skipped,
-            placeholders=0 if ahead is None else received,
+            placeholders=placeholders,
+            stream=stream,
             check=list(self.check),
         )
-        workers = self._workers_record(skipped)
-        workers["are_lost"] = self._workers.are_lost and (ahead is None or skipped < len(workers["states"]))
+        loads_all |= self.is_stream  # if its bookmarks fail
+        workers = self._workers_record(0 if loads_all else skipped)
+        workers["are_lost"] = self._workers.are_lost and (loads_all or skipped < len(workers["states"]))
         return LoaderRecord(
             attributes=attributes,
             current_pass=current,
@@ -254,40 +310,12 @@ class LoaderTracker:
             rng=rng.compact(state["rng"]), attributes=self.attributes.changed_part(state["attributes"])
         )
 
+    def _stored_bookmark(self, bookmark: Bookmark | None) -> Bookmark | None:
+        return None if bookmark is None else {**bookmark, "random": self._stored(bookmark["random"])}
+
     def _restore(self, state: RandomState) -> None:
         self.attributes.apply(state["attributes"], iterated=self.loads_iterated)
         self._rng.restore(state["rng"])
-
-
-class _Workers:
-    """What the main process knows about a loader's workers."""
-
-    def __init__(self, *, is_persistent: bool) -> None:
-        self.is_persistent, self.is_idle, self.are_lost = is_persistent, True, False
-        self.base_seed = 0
-        self.dataset: AttributesRecord | None = None
-        self._first: dict[int, RandomState] = {}
-        """The state of each worker before the first batch that this pass has loaded."""
-        self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
-
-    def begin_pass(self, saved: WorkersRecord | None, yielded: int) -> None:
-        if saved is not None:
-            self._first, self.are_lost = saved["states"], saved["are_lost"]
-        else:
-            # Workers that were ahead of an interrupted pass have drawn numbers for lost batches.
-            self._first = self.states_before(yielded) if self.is_persistent else {}
-            self.are_lost = self.is_persistent and not self.is_idle
-        self._recent, self.is_idle = {}, False
-
-    def record(self, number: int, sent: WorkerState) -> None:
-        self._recent.setdefault(sent.worker, deque(maxlen=LOOKAHEAD + 1)).append((number, sent.state))
-
-    def states_before(self, batch: int) -> dict[int, RandomState]:
-        states = dict(self._first)
-        for worker, recent in self._recent.items():
-            for state in [state for number, state in recent if number < batch][-1:]:
-                states[worker] = state
-        return states
 
 
 def _is_order(node: Node, value: Any, has_changed: bool) -> bool:

@@ -9,9 +9,11 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.attributes import Attributes
-from procguard.adapters.torch.state.data.records import RandomState
+from procguard.adapters.torch.state.data.records import Bookmark, RandomState
+from procguard.adapters.torch.state.data.streams import Seek, StreamReader
 from procguard.adapters.torch.state.graph import Node
 from procguard.adapters.torch.state.values import SCALARS
 
@@ -20,6 +22,7 @@ from procguard.adapters.torch.state.values import SCALARS
 class WorkerState:
     worker: int
     state: RandomState
+    bookmark: Bookmark | None = None
 
 
 def loader_attributes(dataset: Any, collate: Any, sampling: Any = None) -> Attributes:
@@ -39,7 +42,10 @@ def is_cheap(node: Node, value: Any, has_changed: bool) -> bool:
 class Worker:
     """Wraps a loader's ``worker_init_fn`` and ``collate_fn``."""
 
-    def __init__(self, loader: DataLoader[Any], states: dict[int, RandomState]) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], states: dict[int, RandomState], *, seeks: bool = False
+    ) -> None:
+        self._is_seekable, self._seeks = loaders.is_seekable(loader), seeks
         self._initialize, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
 
     def initialize(self, worker: int) -> None:
@@ -50,14 +56,37 @@ class Worker:
         if state := self._states.get(worker):
             self._attributes.apply(_converted(state["attributes"]))
             rng.restore_generators(_converted(state["rng"]), 0)
+        if self._is_seekable:
+            loaders.replace_fetchers(self.collate, self._begin_stream)
 
-    def collate(self, samples: Any) -> tuple[Any, WorkerState]:
+    def collate(self, samples: Any) -> Any:
         batch = self._collate(samples)
+        return batch if self._is_seekable else (batch, self._state())
+
+    def _begin_stream(self, dataset: Any, open_fetcher: loaders.OpenFetcher) -> Worker:
+        self._reader = StreamReader(
+            dataset, open_fetcher, self._attributes, self._random, shares_rng=False, is_resuming=self._seeks
+        )
+        self._seeks = False
+        return self
+
+    def fetch(self, request: Any) -> Any:
+        """Handle a request of the main process for a stream."""
+        if isinstance(request, Seek):
+            reply = self._reader.seek(request)
+            reply.worker_state = self._state()
+            return reply
+        batch = self._reader.fetch(request)
+        return batch, self._state(self._reader.new_bookmark)
+
+    def _state(self, bookmark: Bookmark | None = None) -> WorkerState:
+        return WorkerState(self._worker, _converted(self._random(), to_arrays=True), bookmark)
+
+    def _random(self) -> RandomState:
         on_host = {key: each for key, each in self._rng.read().items() if key not in rng.DEVICE_KEYS}
-        state = RandomState(
+        return RandomState(
             rng=rng.compact(on_host), attributes=self._attributes.capture(is_cheap, declared=False)
         )
-        return batch, WorkerState(self._worker, _converted(state, to_arrays=True))
 
 
 def _converted(value: Any, *, to_arrays: bool = False) -> Any:

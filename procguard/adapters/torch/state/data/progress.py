@@ -1,0 +1,37 @@
+"""Shows how far a long return to the data position has come."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+
+import torch.distributed as dist
+
+from procguard.system.text import format_duration
+
+FIRST_LINE_S, LINE_INTERVAL_S = 5.0, 30.0
+
+_log = logging.getLogger(__name__)
+
+
+class ReplayProgress:
+    """``report`` tells the launcher that this rank does not hang."""
+
+    def __init__(self, total: int, report: Callable[[], None]) -> None:
+        self._total, self._report = total, report
+        self._began_at = time.monotonic()
+        self._line_at = self._began_at + FIRST_LINE_S
+
+    def update(self, done: int) -> None:
+        self._report()
+        now = time.monotonic()
+        if now < self._line_at or not 0 < done < self._total or (dist.is_initialized() and dist.get_rank()):
+            return
+        self._line_at = now + LINE_INTERVAL_S
+        _log.warning(
+            "Reading the epoch again up to the saved position: %d of %d batches, about %s left",
+            done,
+            self._total,
+            format_duration((now - self._began_at) * (self._total - done) / done),
+        )

@@ -1,0 +1,87 @@
+"""What the main process knows about the readers of a stream, and how it sends them to a saved batch."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from procguard.adapters.torch.state.data.progress import ReplayProgress
+from procguard.adapters.torch.state.data.records import Bookmark, StreamRecord
+from procguard.adapters.torch.state.data.streams import Seek, SeekReply
+
+Ask = Callable[[dict[int, Seek]], dict[int, SeekReply]]
+"""Has each reader work on its request."""
+
+
+class StreamLog:
+    """Follows one pass. Its readers are the loader's workers, or else the main process.
+
+    Args:
+        history: how many batches ``save`` can go back.
+        saved: the record at which the pass continues.
+    """
+
+    def __init__(self, readers: int, history: int, saved: StreamRecord | None = None) -> None:
+        self._history = history
+        self._settled = _fitted(saved, readers)
+        self._recent = deque[tuple[int, Bookmark | None]]()
+
+    @property
+    def next_reader(self) -> int:
+        """The reader of the first batch after a seek."""
+        return self._settled["next_reader"]
+
+    def record(self, reader: int, bookmark: Bookmark | None) -> None:
+        self._recent.append((reader, bookmark))
+        if len(self._recent) > self._history:
+            self._add(self._settled, *self._recent.popleft())
+
+    def save(self, batches: int, head: int) -> StreamRecord:
+        """Return the record after ``batches`` batches, of which a resume delivers the first ``head``."""
+        record = _fitted(self._settled, len(self._settled["batches"]))
+        for each in list(self._recent)[: max(0, batches - sum(record["batches"]))]:
+            self._add(record, *each)
+        del record["head"][head:]
+        return record
+
+    def _add(self, record: StreamRecord, reader: int, bookmark: Bookmark | None) -> None:
+        if len(record["head"]) == sum(record["batches"]) < self._history:
+            record["head"].append(reader)
+        record["batches"][reader] += 1
+        record["bookmarks"][reader] = bookmark or record["bookmarks"][reader]
+        record["next_reader"] = (reader + 1) % len(record["batches"])
+
+    def seek(self, ask: Ask, index: Any, report: Callable[[], None]) -> tuple[list[Any], list[SeekReply]]:
+        """Return the first batches, as far as the record asks for them, and the readers' last replies."""
+        saved = self._settled
+        requests = {
+            reader: Seek(batches, saved["bookmarks"][reader], saved["head"].count(reader), index)
+            for reader, batches in enumerate(saved["batches"])
+        }
+        replies: dict[int, SeekReply] = {}
+        progress = ReplayProgress(sum(saved["batches"]), report)
+        while requests:
+            replies |= ask(requests)
+            requests = {reader: each for reader, each in requests.items() if not replies[reader].is_done}
+            progress.update(sum(each.batches for each in replies.values()))
+        head = [replies[reader].head.pop(0) for reader in saved["head"] if replies[reader].head]
+        return head, list(replies.values())
+
+
+def _fitted(saved: StreamRecord | None, readers: int) -> StreamRecord:
+    """Return a copy. If the script has changed ``num_workers``, only the number of batches is kept."""
+    if saved is not None and len(saved["batches"]) == readers:
+        return StreamRecord(
+            batches=list(saved["batches"]),
+            bookmarks=list(saved["bookmarks"]),
+            head=list(saved["head"]),
+            next_reader=saved["next_reader"],
+        )
+    total, head = (0, 0) if saved is None else (sum(saved["batches"]), len(saved["head"]))
+    return StreamRecord(
+        batches=[len(range(reader, total, readers)) for reader in range(readers)],
+        bookmarks=[None] * readers,
+        head=[number % readers for number in range(head)],
+        next_reader=total % readers,
+    )

@@ -1,0 +1,94 @@
+"""Undoes what ``load_state_dict`` has done to the attributes of a stream, wholly or in part."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import copy, deepcopy
+from typing import Any
+
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.attributes import Attributes
+from procguard.adapters.torch.state.graph import Node, ObjectGraph
+from procguard.adapters.torch.state.values import SCALARS
+
+ITEMS_MAX, LITERAL_CHARS_MAX = 16, 200
+Description = dict[str, dict[str, str]]
+"""Each object's members as Python literals. A value that is too complex for one is an empty string."""
+
+
+class Start:
+    """A stream as it was before its iteration began."""
+
+    def __init__(self, attributes: Attributes) -> None:
+        self._attributes, self._rng = attributes, rng.generator_state()
+        self._record = attributes.capture(lambda node, *_: node.is_data, declared=False)
+        self._members = [(owner, objects.members_of(owner)) for _, owner in _owners(attributes.graph)]
+        # The record omits large containers, which a load may fill in place.
+        values = (each for _, members in self._members for each in members.values())
+        self._contents = [(each, copy(each)) for each in values if type(each) in (list, dict, set)]
+        self._dataset, self._declared = attributes.graph.object_at("dataset"), None
+        with suppress(Exception), rng.preserved():
+            if has_state(self._dataset):
+                self._declared = deepcopy(self._dataset.state_dict())
+
+    def restore(self) -> None:
+        with suppress(Exception):
+            if self._declared is not None:  # for the state that no attribute holds
+                self._dataset.load_state_dict(deepcopy(self._declared))
+        self._restore_members()
+        self._attributes.apply(self._record, marks=False)
+        rng.restore_generators(self._rng, 0)
+
+    def _restore_members(self) -> None:
+        for owner, members in self._members:
+            for key in objects.members_of(owner).keys() - members.keys():
+                objects.remove(owner, key)
+            for key, value in members.items():
+                objects.assign(owner, key, value)
+        for container, items in self._contents:
+            container.clear()
+            (container.extend if type(container) is list else container.update)(items)
+
+
+def has_state(value: Any) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def describe(graph: ObjectGraph) -> Description:
+    return {
+        node.path: {key: _literal(node, value) for key, value in objects.members_of(owner).items()}
+        for node, owner in _owners(graph)
+        if has_state(owner)
+    }
+
+
+def remove_traces_of_load(graph: ObjectGraph, before: Description, original: Description) -> None:
+    """Give the members that have changed since ``before`` the values that they had without a resume.
+
+    Many streams, including Hugging Face's, keep the loaded position, and would begin each later pass there.
+    """
+    for path, members in describe(graph).items():
+        owner, wanted = graph.object_at(path), original[path]
+        for key, literal in members.items():
+            if literal in (before[path].get(key), wanted.get(key)):
+                continue
+            if key not in wanted:
+                objects.remove(owner, key)
+            elif wanted[key]:
+                objects.assign(owner, key, ast.literal_eval(wanted[key]))
+
+
+def _owners(graph: ObjectGraph) -> Iterator[tuple[Node, Any]]:
+    for node in graph.nodes.values():
+        if node.is_data and (owner := node.get()) is not None:
+            yield node, owner
+
+
+def _literal(node: Node, value: Any) -> str:
+    items = [value]
+    if type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX and not node.ignores(value):
+        items = [*value, *(value.values() if type(value) is dict else ())]
+    text = repr(value) if all(type(each) in SCALARS for each in items) else ""
+    return text if len(text) <= LITERAL_CHARS_MAX else ""

@@ -1,0 +1,203 @@
+"""Reads a stream in one process, and returns it to a batch after a restart.
+
+A stream's ``state_dict()`` may omit something, such as a shuffle buffer. So a *bookmark* holds that state
+together with checksums of the batches that followed. A resume uses the state only if it yields those batches
+again. Otherwise, it reads the stream from its start.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import ceil, inf
+from typing import Any
+
+from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.attributes import Attributes
+from procguard.adapters.torch.state.data import stream_members
+from procguard.adapters.torch.state.data.contents import checksums_of
+from procguard.adapters.torch.state.data.records import Bookmark, RandomState
+from procguard.adapters.torch.state.graph import ObjectGraph
+from procguard.adapters.torch.state.object_values import ObjectEncoder, decoded
+
+CHECKED_SAMPLES, CHECKED_BATCHES_MIN = 32, 2
+INTERVAL_BATCHES = 16
+OVERHEAD, FREE_COST_S = 0.005, 0.02
+"""Bookmarks that cost more than ``FREE_COST_S`` are spaced out, to take this fraction of the time."""
+REPLY_S = 0.5
+
+
+@dataclass
+class Seek:
+    """Asks a reader to move past ``batches`` batches. Repeat it until the reply ``is_done``."""
+
+    batches: int
+    bookmark: Bookmark | None
+    head: int
+    """How many of the first batches the reply contains."""
+    index: Any
+    """What the loader's sampler yields for each batch."""
+
+
+@dataclass
+class SeekReply:
+    batches: int = 0
+    is_done: bool = False
+    has_used_bookmark: bool = False
+    head: list[Any] = field(default_factory=list)
+    worker_state: Any = None
+
+
+class _StateEncoder(ObjectEncoder):
+    depth_max = 40  # the state of a Hugging Face dataset has a level for each transformation
+
+
+class StreamReader:
+    """Takes the place of the fetcher, which a ``DataLoader`` has in each process that loads samples.
+
+    Args:
+        open_fetcher: begins an iteration over ``dataset``, and returns its iterator and its fetch function.
+        read_random: returns the RNG state and the cheap attributes.
+        shares_rng: whether training draws from the same global RNG between the batches.
+
+    Attributes:
+        new_bookmark: the bookmark that the last batch has completed, if any.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        open_fetcher: Callable[[], tuple[Any, Callable[[Any], Any]]],
+        attributes: Attributes,
+        read_random: Callable[[], RandomState],
+        *,
+        shares_rng: bool,
+        is_resuming: bool,
+    ) -> None:
+        self._dataset, self._open_fetcher, self._attributes = dataset, open_fetcher, attributes
+        self._read_random, self._shares_rng = read_random, shares_rng
+        self._start = stream_members.Start(attributes) if is_resuming else None
+        self._iterator, self._fetch = open_fetcher()
+        self._batches = 0
+        self._seeking: Iterator[SeekReply] | None = None
+        self.new_bookmark: Bookmark | None = None
+        self._unfinished: Bookmark | None = None
+        self._due_at, self._cost_s = 0.0 if self._owners() else inf, 0.0
+
+    def _owners(self) -> dict[str, Any]:
+        """As in torchdata, the dataset, its iterator or both may hold the state."""
+        owners = {"dataset": self._dataset}
+        if self._iterator is not self._dataset:
+            owners["iterator"] = self._iterator
+        return {name: each for name, each in owners.items() if stream_members.has_state(each)}
+
+    # --- training -----------------------------------------------------------------------------------
+
+    def fetch(self, index: Any) -> Any:
+        self.new_bookmark = None
+        is_due = self._batches and not self._batches % INTERVAL_BATCHES and time.monotonic() >= self._due_at
+        if self._unfinished is None and is_due:
+            self._measured(self._begin_bookmark)
+        elif self._unfinished is not None and self._shares_rng:
+            self._unfinished["later_rng"].append(rng.generator_state())
+        batch = self._next(index)
+        if self._unfinished is not None:
+            self._measured(lambda: self._extend_bookmark(batch, len(index or [None])))
+        return batch
+
+    def _next(self, index: Any) -> Any:
+        batch = self._fetch(index)
+        self._batches += 1
+        return batch
+
+    def _measured(self, work: Callable[[], None]) -> None:
+        began_at = time.thread_time()
+        try:
+            work()
+        except Exception:  # noqa: BLE001  # the script itself may never call ``state_dict``
+            self._unfinished, self._due_at = None, inf
+        self._cost_s += time.thread_time() - began_at
+
+    def _begin_bookmark(self) -> None:
+        with rng.preserved():
+            states = {name: each.state_dict() for name, each in self._owners().items()}
+        encoder = _StateEncoder(ObjectGraph({}), copies=True)
+        self._cost_s = 0.0
+        self._unfinished = Bookmark(
+            batch=self._batches,
+            states=encoder.encode(states),
+            random=self._read_random(),
+            later_rng=[],
+            members={},
+            checksums=[],
+        )
+
+    def _extend_bookmark(self, batch: Any, batch_size: int) -> None:
+        bookmark, checksums = self._unfinished, checksums_of(batch)
+        assert bookmark is not None
+        if not checksums:
+            raise ValueError("nothing in the batch can be compared")
+        if not bookmark["checksums"]:
+            bookmark["members"] = stream_members.describe(self._attributes.graph)
+        bookmark["checksums"].append(checksums)
+        if len(bookmark["checksums"]) >= max(CHECKED_BATCHES_MIN, ceil(CHECKED_SAMPLES / batch_size)):
+            self.new_bookmark, self._unfinished = bookmark, None
+            self._due_at = time.monotonic() + (self._cost_s - FREE_COST_S) / OVERHEAD
+
+    # --- resuming -----------------------------------------------------------------------------------
+
+    def seek(self, request: Seek) -> SeekReply:
+        """Returns after about ``REPLY_S``, so that the caller can report progress."""
+        self._seeking = self._seeking or self._seek(request)
+        reply = next(self._seeking)
+        if reply.is_done:
+            self._seeking = self._start = None
+        return reply
+
+    def _seek(self, request: Seek) -> Iterator[SeekReply]:
+        final, first_rng = SeekReply(request.batches, is_done=True), rng.generator_state()
+        with suppress(StopIteration):  # the stream has become shorter, which the caller's checks report
+            for _ in range(request.head):
+                final.head.append(self._next(request.index))
+            if request.bookmark is not None:
+                with suppress(Exception):  # the script itself may never call ``load_state_dict``
+                    final.has_used_bookmark = self._try_bookmark(request.bookmark, request.index)
+                if not final.has_used_bookmark:
+                    self._rewind()
+                    self._iterator, self._fetch = self._open_fetcher()
+                    rng.restore_generators(first_rng, 0)
+            reply_at = time.monotonic() + REPLY_S
+            while self._batches < request.batches:
+                self._next(request.index)
+                if time.monotonic() >= reply_at:
+                    yield SeekReply(self._batches)
+                    reply_at = time.monotonic() + REPLY_S
+        yield final
+
+    def _rewind(self) -> None:
+        assert self._start is not None
+        # A generator's ``finally`` block may change the dataset, so it runs first.
+        self._iterator, self._fetch, self._batches = None, lambda index: None, 0
+        self._start.restore()
+
+    def _try_bookmark(self, bookmark: Bookmark, index: Any) -> bool:
+        self._rewind()
+        graph, states = self._attributes.graph, decoded(bookmark["states"])
+        self._attributes.apply(bookmark["random"]["attributes"], marks=False)
+        before = stream_members.describe(graph)
+        if "dataset" in states:
+            self._dataset.load_state_dict(states["dataset"])
+        self._iterator, self._fetch = self._open_fetcher()
+        if "iterator" in states:
+            self._iterator.load_state_dict(states["iterator"])
+        self._batches, rng_states = bookmark["batch"], [bookmark["random"]["rng"], *bookmark["later_rng"]]
+        for number, expected in enumerate(bookmark["checksums"]):
+            if number < len(rng_states):
+                rng.restore_generators(rng_states[number], 0)
+            if checksums_of(self._next(index)) != expected:
+                return False
+            if not number:
+                stream_members.remove_traces_of_load(graph, before, bookmark["members"])
+        return True

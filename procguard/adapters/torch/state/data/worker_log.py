@@ -1,0 +1,43 @@
+"""The main process's copy of the states that a loader's workers send with their batches."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from procguard.adapters.torch.state.attributes import AttributesRecord
+from procguard.adapters.torch.state.data.records import RandomState, WorkersRecord
+from procguard.adapters.torch.state.data.workers import WorkerState
+
+LOOKAHEAD = 2
+"""How many batches a wrapper, such as Accelerate's, may hold that the training loop has not received."""
+
+
+class WorkerLog:
+    """What the main process knows about a loader's workers."""
+
+    def __init__(self, *, is_persistent: bool) -> None:
+        self.is_persistent, self.is_idle, self.are_lost = is_persistent, True, False
+        self.base_seed = 0
+        self.dataset: AttributesRecord | None = None
+        self._first: dict[int, RandomState] = {}
+        """The state of each worker before the first batch that this pass has loaded."""
+        self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
+
+    def begin_pass(self, saved: WorkersRecord | None, yielded: int) -> None:
+        if saved is not None:
+            self._first, self.are_lost = saved["states"], saved["are_lost"]
+        else:
+            # Workers that were ahead of an interrupted pass have drawn numbers for lost batches.
+            self._first = self.states_before(yielded) if self.is_persistent else {}
+            self.are_lost = self.is_persistent and not self.is_idle
+        self._recent, self.is_idle = {}, False
+
+    def record(self, number: int, sent: WorkerState) -> None:
+        self._recent.setdefault(sent.worker, deque(maxlen=LOOKAHEAD + 1)).append((number, sent.state))
+
+    def states_before(self, batch: int) -> dict[int, RandomState]:
+        states = dict(self._first)
+        for worker, recent in self._recent.items():
+            for state in [state for number, state in recent if number < batch][-1:]:
+                states[worker] = state
+        return states

@@ -1,0 +1,169 @@
+"""A resumed stream yields what a plain ``DataLoader`` yields, and with an exact state it rereads little."""
+
+from __future__ import annotations
+
+import multiprocessing
+import random
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from procguard.adapters.torch import Checkpointer
+from procguard.adapters.torch.state.data import progress, streams
+from tests.adapters.torch.one_world.scenarios.common import seed
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+SAMPLES, BATCH_SIZE = 1203, 8
+LOADED = multiprocessing.Value("i")
+
+
+@pytest.fixture(autouse=True)
+def bookmarks_at_any_cost(monkeypatch):
+    monkeypatch.setattr(streams, "FREE_COST_S", 1000.0)
+
+
+def load(number):
+    with LOADED.get_lock():
+        LOADED.value += 1
+    return {"x": torch.tensor([number, random.random(), torch.rand(())])}
+
+
+def own_numbers():
+    """The first worker runs out of samples early."""
+    worker = get_worker_info()
+    return range(SAMPLES) if worker is None else (range(400), range(400, SAMPLES))[worker.id]
+
+
+class Stateless(IterableDataset):
+    def __iter__(self):
+        return map(load, own_numbers())
+
+
+class Counting(IterableDataset):
+    def __init__(self):
+        self.position = 0
+
+    def __iter__(self):
+        for number in own_numbers()[self.position :]:
+            self.position += 1
+            yield load(number)
+        self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+class KeepsLoadedPosition(Counting):
+    def __iter__(self):
+        self.position = getattr(self, "start", 0)
+        yield from super().__iter__()
+
+    def load_state_dict(self, state):
+        self.start = state["position"]
+
+
+class ForgetsItsBuffer(Counting):
+    def __iter__(self):
+        buffer, generator = [], random.Random(0)
+        for sample in super().__iter__():
+            buffer.append({"x": sample["x"][:1]})
+            if len(buffer) > 20:
+                yield buffer.pop(generator.randrange(20))
+        yield from buffer
+
+
+class FailsToLoad(Counting):
+    def load_state_dict(self, state):
+        self.position = 7
+        raise NotImplementedError
+
+
+class Cursor(Counting):
+    def __next__(self):
+        self.position += 1
+        return load(next(iter(own_numbers()[self.position - 1 :])))
+
+
+class StateInIterator(IterableDataset):
+    def __iter__(self):
+        return Cursor()
+
+
+def hugging_face(*, shuffles):
+    rows = pytest.importorskip("datasets").Dataset.from_dict({"x": range(SAMPLES)}).to_iterable_dataset(20)
+    return (rows.shuffle(0, buffer_size=50) if shuffles else rows).map(lambda row: load(row["x"]))
+
+
+def train(create_loader, directory=None, stop_at=None):
+    """Return the batches that were trained on."""
+    seed()
+    model, loader, seen = torch.nn.Linear(1, 1), create_loader(), []
+    optimizer = torch.optim.SGD(model.parameters())
+    saver = directory and Checkpointer(directory, model, optimizer, loader=loader)
+    LOADED.value = 0
+    with suppress(SystemExit):
+        for _ in saver.epochs(2) if saver else range(2):
+            for batch in loader:
+                seen.append((batch["x"].tolist(), torch.rand(()).item()))
+                optimizer.step()
+                if saver and saver.step == stop_at:
+                    saver.request_stop()
+    return seen
+
+
+def check(create_loader, directory, *, is_exact):
+    seen = train(create_loader, directory, 110)
+    for stop_at in (111, 141, 142):
+        seen += (new := train(create_loader, directory, stop_at))
+        assert (LOADED.value - BATCH_SIZE * len(new) < 450) == is_exact
+    assert seen + train(create_loader, directory) == train(create_loader)
+
+
+LOADERS = {
+    "main": {},
+    "workers": {"num_workers": 2},
+    "persistent": {"num_workers": 2, "persistent_workers": True},
+}
+
+
+@pytest.mark.sample(1, per="stream")
+@pytest.mark.parametrize("loader", LOADERS)
+@pytest.mark.parametrize(
+    "stream", [Counting, KeepsLoadedPosition, StateInIterator, Stateless, ForgetsItsBuffer, FailsToLoad]
+)
+def test_a_stream_continues_exactly_whether_or_not_its_state_is_complete(tmp_path, stream, loader):
+    is_exact = stream in (Counting, KeepsLoadedPosition, StateInIterator)
+    check(lambda: DataLoader(stream(), BATCH_SIZE, **LOADERS[loader]), tmp_path, is_exact=is_exact)
+
+
+@pytest.mark.integration
+@pytest.mark.sample(1, per="shuffles")
+@pytest.mark.parametrize("loader", LOADERS)
+@pytest.mark.parametrize("dispatches", [False, True])
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_hugging_face_stream_continues_exactly(tmp_path, shuffles, dispatches, loader):
+    accelerator = pytest.importorskip("accelerate").Accelerator(cpu=True)
+    accelerator.dataloader_config.dispatch_batches = True
+
+    def create_loader():
+        plain = DataLoader(hugging_face(shuffles=shuffles), BATCH_SIZE, **LOADERS[loader])
+        return accelerator.prepare(plain) if dispatches else plain
+
+    check(create_loader, tmp_path, is_exact=not shuffles)
+
+
+def test_a_long_replay_shows_its_progress(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(streams, "REPLY_S", 0.0)
+    monkeypatch.setattr(progress, "FIRST_LINE_S", 0.0)
+    for stop_at in (20, 21):
+        train(partial(DataLoader, Stateless(), BATCH_SIZE), tmp_path, stop_at)
+    assert "Reading the epoch again up to the saved position: 1 of 19 batches, about" in caplog.text
