@@ -110,6 +110,18 @@ def slow_work(why: str) -> Iterator[None]:
             timer.join()
 
 
+@contextmanager
+def resuming() -> Iterator[None]:
+    """Suspend hang detection while the state loads, except for the agent's limit on a restart."""
+    reporter = _reporter(os.getpid())
+    reporter.is_resuming = True
+    try:
+        with reporter.pause("resume"):
+            yield
+    finally:
+        reporter.is_resuming = False
+
+
 def set_hang_timeout(owner: object, timeout_s: float) -> None:
     """Ask the agent for a restart after a hang of this length, because ``owner`` can resume. 0 withdraws."""
     reporter = _reporter(os.getpid())
@@ -133,6 +145,7 @@ class Reporter:
         self.channel = ProgressChannel()
         self.managers: set[weakref.ref[ManagerProgress]] = set()
         self.hang_timeouts_s: dict[int, float] = {}
+        self.is_resuming = False
         self.has_progressed = False
         """Whether a Manager has changed its phase since the last ``tick``."""
         self.is_done = False
@@ -205,6 +218,7 @@ class Reporter:
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
             fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
             fields["hang_timeout_s"] = max(self.hang_timeouts_s.copy().values(), default=0.0)
+            fields["is_resuming"] = self.is_resuming and len(self._pauses) == 1
             report = Report(
                 os.getpid(), paused=paused, waiting=waiting, restart_timeout_s=restart_timeout_s, **fields
             )

@@ -38,6 +38,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
             trainer's monitor process.
         hang_timeout_s: the sender resumes from snapshots, and asks to be restarted if all ranks stand still
             for this long. 0 if it does not.
+        is_resuming: the sender is paused only because it is loading its state.
     """
 
     pid: int
@@ -52,6 +53,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     collectives: bool | None = None
     is_left_behind: bool = False
     hang_timeout_s: float = 0.0
+    is_resuming: bool = False
 
     @property
     def state(self) -> Signal | None:

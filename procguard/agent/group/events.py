@@ -67,14 +67,19 @@ class EventReporter:
             f"Running {state.group.spec.get_entrypoint_name()} with {workers} on {state.hostname}"
         )
 
-    def hung(self, text: str, details: str, culprits: Sequence[int]) -> None:
+    def hung(
+        self, text: str, details: str, culprits: Sequence[int], *, deadlock_hosts: Sequence[str] | None = None
+    ) -> None:
+        """A certain deadlock is reported before any timeout, and can have hosts but no rank to blame."""
         by_name = self._hosts()
         by_rank = [
             by_name[node.name] for node in self._state.round.nodes for _ in range(node.local_world_size)
         ]
-        hosts = sorted({host for rank, host in enumerate(by_rank) if rank in culprits})
+        hosts = sorted(
+            {host for rank, host in enumerate(by_rank) if rank in culprits} or deadlock_hosts or ()
+        )
         with self._hangs as detector:
-            idle_s = detector.overdue_s
+            idle_s = detector.overdue_s if deadlock_hosts is None else detector.idle_s
         self._interrupt(Interrupted(text, None, hosts, is_hang=True, details=details, undetected_s=idle_s))
         self._note_culprits(culprits)
 

@@ -424,7 +424,7 @@ class GroupLoop:
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
             case machine.ReportFailure():
-                self._calls.report_failure(effect.text, effect.kind)
+                self._calls.report_failure(effect.text, effect.kind, effect.origin)
             case machine.ShowCancellation():
                 self._monitor.reporter.canceled(effect.event)
             case machine.Leave():

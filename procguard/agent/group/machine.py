@@ -22,7 +22,7 @@ from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
 from procguard.process.exits import Exit, ExitKind
-from procguard.wire.rendezvous_messages import CancelKind
+from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _KINDS_BY_SIGNAL = {"SIGKILL": CancelKind.WORKER_KILLED, "SIGTERM": CancelKind.WORKER_TERMINATED}
 
@@ -132,6 +132,7 @@ class WorkerHangs:
     local_rank: int
     why: str
     is_uninterruptible: bool = False
+    origin: FailureOrigin | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +228,7 @@ class ReportFailure:
 
     text: str
     kind: CancelKind
+    origin: FailureOrigin | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,7 +339,9 @@ class GroupMachine:
                 if self.phase is Phase.RUNNING:
                     kind = CancelKind.WORKER_FAILED if event.is_uninterruptible else CancelKind.WORKERS_HUNG
                     self.state = WorkerState.UNHEALTHY
-                    yield from self._failed(event.why, kind, may_restart=not event.is_uninterruptible)
+                    yield from self._failed(
+                        event.why, kind, event.origin, may_restart=not event.is_uninterruptible
+                    )
             case RoundCanceled():
                 yield from self._round_canceled(event)
             case Signaled():
@@ -459,7 +463,9 @@ class GroupMachine:
 
     # --- failures ---
 
-    def _failed(self, text: str, kind: CancelKind, *, may_restart: bool) -> Iterator[Effect]:
+    def _failed(
+        self, text: str, kind: CancelKind, origin: FailureOrigin | None = None, *, may_restart: bool
+    ) -> Iterator[Effect]:
         self.phase, self._failure = Phase.STOPPING, text
         if not may_restart:
             self._outcome = Outcome(OutcomeKind.FAILED, text)
@@ -469,7 +475,7 @@ class GroupMachine:
             self._may_restart = None
             # Report the failure before stopping the workers, because workers on other nodes are blocked in a
             # collective until the round is canceled.
-            yield ReportFailure(text, kind)
+            yield ReportFailure(text, kind, origin)
         yield StopWorkers(text, is_final=not may_restart, kind=kind)
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:

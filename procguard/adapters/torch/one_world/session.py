@@ -30,7 +30,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.adapters.torch.state.job import JobState
-from procguard.client.progress import pause_progress, report_progress, set_hang_timeout
+from procguard.client.progress import pause_progress, report_progress, resuming, set_hang_timeout
 from procguard.client.step.work import require_positive_timedelta
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
@@ -104,7 +104,7 @@ class Session:
             overhead=overhead,
             check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects)),
         )
-        with pause_progress("resume"):
+        with resuming():
             self._snapshots.resume(self._read, self._load)
         self._updates = _Updates(state, self._snapshots, settings)
         self._check = ResumeCheck(self._snapshots, self._ranks, state.optimizers)
