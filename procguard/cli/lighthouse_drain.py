@@ -26,6 +26,7 @@ from procguard.admin.commands import (
 )
 from procguard.admin.directory import JobExited, await_lighthouse, follow, operator_target
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
+from procguard.cli.drain_host import drain_node, find_node
 from procguard.cli.status_and_kill import DIRECTORY_KEY, keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, LighthouseUnreachable, UsageError
@@ -66,7 +67,7 @@ class DrainTarget(NamedTuple):
 
 
 @click.command()
-@click.argument("replica", metavar="[REPLICA]", required=False)
+@click.argument("replica", metavar="[REPLICA|HOST]", required=False)
 @click.option(
     "--reason", default="", metavar="TEXT", help="Reason to record in the trainer and lighthouse logs."
 )
@@ -93,11 +94,14 @@ def drain(
     keys: str | None,
     timeout: str,
 ) -> None:
-    """Stop a replica gracefully after its next step.
+    """Stop a replica gracefully after its next step, or move the ranks of a host.
 
     The other replicas continue without losing a step. If the training script sets checkpoint_dir, the replica
     saves a checkpoint and exits. Otherwise its training loop must check manager.should_stop(). Requires
     --checkpoint-dir or an operator key.
+
+    In a job without replicas, name a HOST. All workers save their state after the current step, and restart
+    with a spare in its place, or without it if --nnodes allows that.
 
     With --checkpoint-dir and --whole-job, REPLICA is optional, and the job need not have replicas.
     """
@@ -112,14 +116,41 @@ def drain(
     if whole_job and directory:
         _stop_job(directory, target, reason, timeout_s, waits=not no_wait)
         return
-    snapshot, job_id, member = fetch_replica(target, name, wanted_job, timeout_s)
-    (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
-    if wanted.run is not None:
-        raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
-    scope = StopScope.JOB if whole_job else StopScope.GROUP
 
     def current() -> Target:
         return follow(directory, target) if directory else target
+
+    def fetch() -> Snapshot:
+        if directory:
+            return await_lighthouse(directory, target, timeout_s)[1]
+        return ask(target, wanted_job, timeout_s)
+
+    def send(request: Drain) -> None:
+        send_command(current(), request, timeout_s)
+
+    with _until_job_exits(directory or ""):
+        if not whole_job and (found := find_node(ask(target, wanted_job, timeout_s), name, wanted_job)):
+            drain_node(*found, reason, fetch, send, waits=not no_wait)
+        else:
+            scope = StopScope.JOB if whole_job else StopScope.GROUP
+            _drain_replica(current, name, wanted_job, scope, reason, timeout_s, waits=not no_wait)
+
+
+def _drain_replica(
+    current: Callable[[], Target],
+    name: str,
+    wanted_job: str,
+    scope: StopScope,
+    reason: str,
+    timeout_s: float,
+    *,
+    waits: bool,
+) -> None:
+    snapshot, job_id, member = fetch_replica(current(), name, wanted_job, timeout_s)
+    (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
+    if wanted.run is not None:
+        raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
+    whole_job = scope is StopScope.JOB
 
     def request_drain(replica: DrainTarget) -> None:
         send_command(current(), Drain(*replica, scope, reason), timeout_s)
@@ -131,16 +162,15 @@ def drain(
         else f"Replica {name} of job {job_id} will stop"
     )
     click.echo(f"{who} after the next step")
-    if not no_wait:
+    if waits:
         living = [other for other in wanted.members if other.state <= MemberState.SUSPECT]
         ending = living if whole_job else [member]
         draining = [DrainTarget(job_id, other.replica_id, other.incarnation) for other in ending]
-        with _until_job_exits(directory or ""):
-            wait_for_drain(
-                dict.fromkeys(draining, snapshot.epoch),
-                lambda: ask(current(), job_id, timeout_s),
-                request_drain,
-            )
+        wait_for_drain(
+            dict.fromkeys(draining, snapshot.epoch),
+            lambda: ask(current(), job_id, timeout_s),
+            request_drain,
+        )
 
 
 def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:

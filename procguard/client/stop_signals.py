@@ -12,8 +12,9 @@ from types import FrameType
 from typing import Any
 
 from procguard.errors import UsageError
+from procguard.system.proc import signal_in_mask
 from procguard.system.signal_relay import SignalRelay
-from procguard.system.signals import signal_name, signal_number
+from procguard.system.signals import PREEMPTION_SIGNALS, signal_name, signal_number
 
 HANDLER_GRACE_S = 0.2
 """How long a background thread waits for the Python signal handler before it handles a signal itself.
@@ -31,6 +32,8 @@ class StopSignals:
     A scheduler may signal every process of a job. Children forked after ``install``, such as DataLoader
     workers, therefore ignore the stop signals and keep producing batches until training stops. SIGTERM and
     SIGINT still terminate them.
+
+    SIGUSR1 also stands for the other preemption signals, as far as they would kill the process.
 
     Raises:
         UsageError: a signal is invalid or cannot be caught, or this is not the main thread.
@@ -54,6 +57,8 @@ class StopSignals:
         ``stop`` can interrupt the main thread anywhere, so it must not take a lock.
         """
         self._stop = stop
+        if signal.SIGUSR1 in self._numbers:
+            self._numbers.update(filter(_is_unclaimed, PREEMPTION_SIGNALS))
         _handled.difference_update(self._numbers)
         for number in self._numbers:
             if number not in _previous_handlers:
@@ -88,6 +93,15 @@ _previous_handlers: dict[int, Any] = {}
 _relays: list[SignalRelay] = []
 _handled: set[int] = set()
 """Signals that the main thread has already handled. The background thread skips them."""
+
+
+def _is_unclaimed(number: int) -> bool:
+    if number == signal.SIGALRM:  # a script's watchdog may rely on its default action
+        return False
+    handler = signal.getsignal(number)
+    # Python does not know of a handler that native code has installed, such as ``faulthandler``.
+    is_fatal = handler is signal.SIG_DFL and not signal_in_mask(os.getpid(), number)
+    return is_fatal or handler is _handle_on_main_thread
 
 
 def _handle_on_main_thread(number: int, frame: FrameType | None) -> None:

@@ -27,7 +27,17 @@ VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
 """The ``PROCGUARD_START`` suffix of a *listener*: a helper that must survive to report a worker's exit."""
 QUIT = "quit"
-JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+JOB_WIDE_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGXCPU,
+    signal.SIGPWR,
+    signal.SIGALRM,
+)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""
 KEY_LENGTH = 16
 """The length of the token prefix that identifies a worker.

@@ -10,6 +10,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 
+from procguard.system.signals import PREEMPTION_SIGNALS
+
 _DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 """Signals that Python ignores at startup. ``subprocess`` already restores their defaults in children."""
@@ -58,6 +60,20 @@ def stop_signals(
             signal.signal(number, earlier)
         received.put(0)
         dispatcher.join()
+
+
+def treat_preemption_as_sigterm() -> None:
+    """Raise SIGTERM on the first preemption signal. A repeated one must not shorten the grace period."""
+    received: list[int] = []
+
+    def handle(number: int, frame: object) -> None:
+        received.append(number)
+        if len(received) == 1:
+            signal.raise_signal(signal.SIGTERM)
+
+    for number in PREEMPTION_SIGNALS:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, handle)
 
 
 class Terminal:

@@ -110,9 +110,12 @@ def linger_after_parent_exit(seconds: float) -> None:
     if current.value == signal.SIGKILL and parent:
         # Use SIGCONT as the parent-death signal, because it also wakes a suspended helper. The signal handler
         # starts a timer, whose SIGALRM terminates the helper.
-        signal.signal(
-            signal.SIGCONT, lambda *_: os.getppid() == parent or signal.setitimer(signal.ITIMER_REAL, seconds)
-        )
+        def start_timer(*_: object) -> None:
+            if os.getppid() != parent:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)  # the helper may have ignored it
+                signal.setitimer(signal.ITIMER_REAL, seconds)
+
+        signal.signal(signal.SIGCONT, start_timer)
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
 
 

@@ -8,7 +8,9 @@ from procguard.errors import UsageError
 
 _DIGITS_MAX = 3
 
-JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGPWR, signal.SIGALRM)
+"""The signals besides SIGTERM with which schedulers announce a job's end. Each is fatal by default."""
+JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, *PREEMPTION_SIGNALS)
 """The signals that a terminal or a scheduler such as Slurm sends to every process of a job.
 
 ProcGuard's helper processes ignore them, so that they keep running while the trainer shuts down.

@@ -35,7 +35,7 @@ class HostedReplica(NamedTuple):
     quorum_timeout_s: Seconds
 
 
-@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher")
+@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host")
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
 
@@ -56,6 +56,8 @@ class NodeOffer(NamedTuple):
     """Whether the user has left ``keep_alive_s`` unset, so that a spare may replace a node sooner."""
     launcher: Text = ""
     """The token with which the node would hold the lighthouse's lease, if the job has one."""
+    host: Text = ""
+    """The node's host name. It is set only if the node can be excluded, and can take part in a drain."""
 
 
 class RoundNode(NamedTuple):
@@ -91,7 +93,37 @@ class FailureOrigin(NamedTuple):
     """The pairs of nodes that cannot exchange data."""
 
 
-@optional_fields("purpose")
+class Exclusion(NamedTuple):
+    """A live node that is left out of a round. ``reason`` is a clause, such as "it was drained"."""
+
+    node: Name
+    reason: Text
+
+
+class Trial(NamedTuple):
+    """Clears ``node`` if ``rank`` fails next on another node, within ``length_s`` of its start."""
+
+    node: Name
+    rank: UInt63
+    length_s: Seconds
+
+
+@optional_fields()
+class NodeHistory(NamedTuple):
+    """The state of ``lighthouse.rendezvous.bad_nodes``. Each node has a copy, so it survives a takeover."""
+
+    failures: tuple[Name, ...] = ()
+    """The node on which each failure began."""
+    links: tuple[tuple[Name, Name], ...] = ()
+    drained: tuple[Exclusion, ...] = ()
+    excluded: tuple[Exclusion, ...] = ()
+    trial: Trial | None = None
+    is_script_at_fault: bool = False
+    actions: tuple[tuple[UInt63, Text], ...] = ()
+    """The latest decisions as numbered sentences, for the console and the report."""
+
+
+@optional_fields("purpose", "history")
 class RoundAssignment(NamedTuple):
     id: RoundId
     restart_count: UInt63
@@ -100,6 +132,7 @@ class RoundAssignment(NamedTuple):
     """Ordered by group rank."""
     purpose: Text = ""
     """The purpose for which the previous round was ended, if any."""
+    history: NodeHistory | None = None
 
 
 class RunEnd(IntEnum):
@@ -149,7 +182,9 @@ class CancelCause(NamedTuple):
     """The node that caused it, if any."""
 
 
-@optional_fields("failure_kind", "step", "mirrored_step", "is_mirror_saved", "purpose", "origin")
+@optional_fields(
+    "failure_kind", "step", "mirrored_step", "is_mirror_saved", "purpose", "origin", "has_handed_over"
+)
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
 
@@ -180,6 +215,8 @@ class NodeReport(NamedTuple):
     """If set, ends ``round`` for this purpose. No failure in that round counts."""
     origin: FailureOrigin | None = None
     """Where the failure of ``round`` began, if this node knows."""
+    has_handed_over: bool = False
+    """Whether the next round can get this excluded node's snapshots. It does not change ``serial``."""
 
 
 NOTES_PREFIX = "procguard/notes/"
@@ -240,7 +277,7 @@ class RoundWaiting(NamedTuple):
     missing: tuple[Name, ...]
 
 
-@optional_fields("cancel_cause", "purpose")
+@optional_fields("cancel_cause", "purpose", "excluded")
 class RunStatus(NamedTuple):
     """A run's status. It is broadcast when it changes, and sent in reply to a ``NodeReport``."""
 
@@ -259,6 +296,8 @@ class RunStatus(NamedTuple):
     """The cause that ``called_off`` describes. None from release f66c57f3."""
     purpose: Text = ""
     """The purpose for which ``round`` was ended, if any."""
+    excluded: tuple[Exclusion, ...] = ()
+    """The nodes that ``round`` has left out, or that the next round is about to."""
 
 
 class RoundFormed(NamedTuple):

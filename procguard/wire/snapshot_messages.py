@@ -32,7 +32,7 @@ from procguard.wire.messages import (
     optional_fields,
 )
 from procguard.wire.outcome_messages import OutcomeView
-from procguard.wire.rendezvous_messages import RunStatus
+from procguard.wire.rendezvous_messages import RoundAssignment, RunStatus
 
 
 @optional_fields("capability_level")
@@ -188,7 +188,7 @@ class CostView(NamedTuple):
     """
 
 
-@optional_fields("step", "mirrored_step")
+@optional_fields("step", "mirrored_step", "round", "drain_obstacle")
 class RunView(NamedTuple):
     """The status of a torchrun-style elastic job, whose members are nodes rather than replicas."""
 
@@ -198,6 +198,9 @@ class RunView(NamedTuple):
     step: UInt63 = 0
     mirrored_step: UInt63 | None = None
     """The step to which the loss of a node would take the job back, or None if it has no mirrors."""
+    round: RoundAssignment | None = None
+    drain_obstacle: Text = ""
+    """Why no node can be drained now, or empty."""
 
 
 class HealthState(IntEnum):

@@ -36,6 +36,7 @@ from procguard.agent.discovery.embedded_lighthouse import (
 from procguard.agent.discovery.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Route
 from procguard.agent.discovery.hosting import CONFLICT_S, DEPENDS_ON_NODE_0, Settings
 from procguard.agent.discovery.hosting_thread import OPEN_TO_ALL, HostingThread
+from procguard.agent.discovery.moved_lighthouse import MovedLighthouse
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
@@ -77,7 +78,10 @@ def choose_route(plan: JobPlan, environment: Mapping[str, str]) -> Route:
         return route
     found = _parameters(plan, plan.rdzv_endpoint, route, environment)
     timeout_s = found.join_timeout_s if plan.node_rank else found.connect_timeout_s
+    moved = _moved_lighthouse(plan, route, _launch(plan, route, environment))
     for waited_s in _attempts(f"a lighthouse or node 0 at {plan.rdzv_endpoint}", timeout_s):
+        if moved.is_serving():
+            break
         if _is_lighthouse(host, port):
             return Route(Mode.EXTERNAL)
         if plan.node_rank:
@@ -129,6 +133,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             has_default_keep_alive=not plan.rdzv_configs.keys()
             & {"keep_alive_interval", "keep_alive_max_attempt"},
             launcher=hosting.state.token if hosting else "",
+            host="" if plan.replicas or link.replica else socket.gethostname(),
             is_shared=is_shared,
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,
@@ -164,9 +169,7 @@ def _find_or_host(
     settings = Settings(
         uuid4().hex,
         socket.gethostname(),
-        describe_launch(
-            "no --replicas", _given_run_id(plan), launch_id, master, plan.command, plan.checkpoint_dir
-        ),
+        _launch(plan, route, link.environment),
         digest([os.getcwd(), plan.checkpoint_dir, *plan.command]),
         JOB_PREFIX,
         plan.run_id or (DEFAULT_RUN_ID if master else ""),
@@ -208,7 +211,12 @@ def _find_at_fixed_address(
     target = f"the job's lighthouse on {route.host}, port {' or '.join(map(str, ports))}"
     attempts, waited_s = _attempts(target, settings.timeout_s), 0.0
     job_id = JOB_PREFIX + settings.job_id
+    moved = _moved_lighthouse(plan, route, settings.launch)
+    # A node that has the address serves it in any case, for nodes that do not know the directory.
+    has_address = _should_host(plan, route) and can_bind(route.host)
     while True:
+        if not has_address and moved.is_serving():
+            return ports[0], None, False  # ``hosting`` follows the lease
         is_taken = False
         for port in [port for port in ports if _is_lighthouse(route.host, port)]:
             address = Address(route.host, port)
@@ -232,7 +240,7 @@ def _find_at_fixed_address(
                 route.mode is Mode.ELECTED and _given_run_id(plan) and accepts_nodes(route.host, port, job_id)
             ):
                 return port, None, True
-        if _should_host(plan, route):
+        if _should_host(plan, route) and not moved.may_appear():
             with suppress(Locked):
                 stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
                 lighthouse = _start_lighthouse(route.host, ports, settings)
@@ -243,6 +251,20 @@ def _find_at_fixed_address(
                     "rank 0. Use a unique --master-port for each job, and a unique --node-rank on each node."
                 )
         waited_s = next(attempts)
+
+
+def _launch(plan: JobPlan, route: Route, environment: Mapping[str, str]) -> str:
+    launch_id = TrainerSettings.read(environment).launch_id or ""
+    master = Address(route.host, route.port) if route.host else None
+    return describe_launch(
+        "no --replicas", _given_run_id(plan), launch_id, master, plan.command, plan.checkpoint_dir
+    )
+
+
+def _moved_lighthouse(plan: JobPlan, route: Route, launch: str) -> MovedLighthouse:
+    first_addresses = [Address(route.host, port) for port in _ports(plan, route)]
+    job_id = JOB_PREFIX + (plan.run_id or DEFAULT_RUN_ID)
+    return MovedLighthouse(plan.checkpoint_dir, launch, job_id, first_addresses)
 
 
 def _given_run_id(plan: JobPlan) -> str:

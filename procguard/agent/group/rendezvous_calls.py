@@ -18,7 +18,7 @@ from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvo
 from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous
 from procguard.errors import NodeUnfit, RendezvousClosed
 from procguard.system.threads import JobThread
-from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
+from procguard.wire.rendezvous_messages import DRAIN, CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ _NODE_FAILURES = (OutcomeKind.UNFIT, OutcomeKind.NOT_STARTED, OutcomeKind.NO_RES
 class RendezvousCalls:
     """An asynchronous wrapper around ``Rendezvous``.
 
-    Results go to the ``post`` callback. Only ``end`` blocks.
+    Results go to the ``post`` callback. Only ``end`` and ``pending_drain`` block.
     """
 
     def __init__(
@@ -45,6 +45,8 @@ class RendezvousCalls:
         self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
         self._planned = rendezvous if isinstance(rendezvous, PlannedRestarts) else None
         self._lighthouse = rendezvous if isinstance(rendezvous, LighthouseRendezvous) else None
+        self._find_origin: Callable[[], FailureOrigin | None] = lambda: None
+        self._has_checked_stop = False
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
         """Whether this node is waiting in the rendezvous for other nodes."""
@@ -59,12 +61,32 @@ class RendezvousCalls:
     def worker_environment(self) -> Mapping[str, str]:
         return self._rendezvous.worker_environment
 
+    def allow_exclusion(
+        self, find_origin: Callable[[], FailureOrigin | None], hand_over: Callable[[], None]
+    ) -> None:
+        """Set the calls that run between two rounds, on the background thread."""
+        self._find_origin = find_origin
+        if self._lighthouse:
+            self._lighthouse.hand_over = hand_over
+
+    def pending_drain(self, *, are_workers_stopping: bool) -> machine.RoundCanceled | None:
+        """Return the cancellation of the running round, if a drain has caused it.
+
+        The workers can learn of a drain from their peers before this launcher does. To tell that from the end
+        of the job, this blocks for one request to the lighthouse.
+        """
+        if are_workers_stopping and self._lighthouse and not self._has_checked_stop:
+            self._has_checked_stop = True
+            self._lighthouse.refresh()
+        return self._cancellation() if self.cancel_purpose == DRAIN else None
+
     def wait_reason(self) -> str:
         """Describe why the rendezvous has not completed yet."""
         return self._rendezvous.wait_reason()
 
     def join(self) -> None:
         """Join the next round once this node passes its readiness checks."""
+        self._has_checked_stop = False
         self._thread.call(self._join)
 
     def report_failure(self, text: str, kind: CancelKind, origin: FailureOrigin | None = None) -> None:
@@ -120,6 +142,8 @@ class RendezvousCalls:
             ):
                 self._retire(why)
                 return
+            if self._lighthouse and (origin := self._find_origin()):
+                self._lighthouse.record_origin(origin)
             self.is_joining = True
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
@@ -144,7 +168,10 @@ class RendezvousCalls:
             self.is_joining = False
 
     def _post_cancellation(self) -> None:
-        self._post(machine.RoundCanceled(self._rendezvous.cancel_reason(), *self._rendezvous.cancel_cause()))
+        self._post(self._cancellation())
+
+    def _cancellation(self) -> machine.RoundCanceled:
+        return machine.RoundCanceled(self._rendezvous.cancel_reason(), *self._rendezvous.cancel_cause())
 
     def _retire(self, why: str) -> None:
         self.error = NodeUnfit(f"this node is leaving the job: {why}")

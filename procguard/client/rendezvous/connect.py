@@ -37,6 +37,7 @@ def connect(
     keep_alive_s: float = 0.0,
     has_default_keep_alive: bool = False,
     launcher: str = "",
+    host: str = "",
     is_shared: bool = True,
     fixed_address: Address | None = None,
     may_move: bool = False,
@@ -53,9 +54,9 @@ def connect(
         lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
         address: this node's address. Default: the local address that routes to the lighthouse.
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
-        launcher: see ``NodeOffer``.
+        launcher, host: see ``NodeOffer``.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
-        fixed_address: where node 0 starts the lighthouse. Its host is also node 0's ``MASTER_ADDR``.
+        fixed_address: where node 0 starts the lighthouse. Until that moves, its host is ``MASTER_ADDR``.
         may_move: whether another node can take over a lighthouse that is not shared.
         waits_as_spare: whether to wait beyond ``join_timeout_s`` while the run is full.
 
@@ -100,6 +101,7 @@ def connect(
         waits_as_spare=waits_as_spare,
         has_default_keep_alive=has_default_keep_alive,
         launcher=launcher,
+        host=host,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     if settings.keys and not is_shared:

@@ -38,6 +38,7 @@ from procguard.wire.rendezvous_messages import (
     FailureOrigin,
     Finish,
     HostedReplica,
+    NodeHistory,
     NodeOffer,
     RoundReason,
     RunEnd,
@@ -87,6 +88,7 @@ class NodeOptions(NamedTuple):
     """Whether the time as a spare of a full run is exempt from ``join_timeout_s``."""
     has_default_keep_alive: bool = False
     launcher: str = ""
+    host: str = ""
 
 
 class LighthouseRendezvous:
@@ -115,6 +117,8 @@ class LighthouseRendezvous:
         self.worker_environment = worker_environment
         self.on_run_ended: Callable[[RunEnd], None] = lambda end: None
         """Called when this node leaves a run that has ended for all nodes."""
+        self.hand_over: Callable[[], None] = lambda: None
+        """Called by ``join`` if this node is excluded. The next round forms once it has returned."""
         self._options = options
         self._lighthouse_label = lighthouse_label
         self._become_member = become_member
@@ -150,18 +154,17 @@ class LighthouseRendezvous:
                 self._session_thread.wake()
                 while self._session.assignment is None and self._session.eviction_cause is None:
                     self._raise_if_join_failed(began_at)
-                    self._changed.wait(POLL_INTERVAL_S)
+                    if self._session.exclusion_reason and not self._session.has_handed_over:
+                        self._hand_over()
+                    else:
+                        self._changed.wait(POLL_INTERVAL_S)
                 if self._session.assignment is not None:
                     joined = _round_for_node(self._options.name, self._session.assignment)
-                    fixed_address = self._options.fixed_address
-                    if fixed_address is not None and not joined.nodes[0].node_rank:
-                        joined = joined._replace(master_addr=fixed_address.host)
-                        break
-                    has_not_moved = (
-                        fixed_address is not None
-                        and Address(*current_address(fixed_address.host, fixed_address.port)) == fixed_address
-                    )
-                    if not (has_not_moved or (self._options.needs_node_0 and joined.nodes[0].node_rank)):
+                    fixed_host, has_node_0 = self._fixed_host(), not joined.nodes[0].node_rank
+                    if fixed_host and has_node_0:
+                        joined = joined._replace(master_addr=fixed_host)
+                    # Node 0 may be among the excluded nodes, and then still hosts the lighthouse.
+                    if has_node_0 or joined.excluded or not (fixed_host or self._options.needs_node_0):
                         break
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)
@@ -176,6 +179,8 @@ class LighthouseRendezvous:
             return f"the lighthouse at {self._lighthouse_label} has not answered for {silent_s:.0f} s"
         if self._session.assignment is not None:
             return "node 0 is missing"
+        if reason := self._session.exclusion_reason:
+            return f"this node is excluded, because {reason}"
         return describe_wait(self._session.waiting)
 
     def cancel_reason(self) -> str:
@@ -204,6 +209,12 @@ class LighthouseRendezvous:
     def cancel_purpose(self) -> str:
         with self._changed:
             return self._session.cancel_purpose
+
+    def refresh(self) -> None:
+        """Wait briefly for the run's current status. Call it only while this node is in a round."""
+        with self._changed:
+            self._session.request_status(time.monotonic())
+            self._await_answer(EXCHANGE_TIMEOUT_S)
 
     def record_origin(self, origin: FailureOrigin) -> None:
         """Name where this round's failure began. Call it before ``workers_failed`` or ``join``."""
@@ -353,6 +364,23 @@ class LighthouseRendezvous:
                 self._session.record_eviction(incarnation, cause)
             self._session_thread.wake()
 
+    def _fixed_host(self) -> str:
+        """Return node 0's host from the command line. After a takeover, a new node 0 may be anywhere."""
+        fixed = self._options.fixed_address
+        return fixed.host if fixed and Address(*current_address(fixed.host, fixed.port)) == fixed else ""
+
+    def _hand_over(self) -> None:
+        """Call this with the lock held."""
+        reason = self._session.exclusion_reason
+        self._changed.release()
+        try:
+            _log.warning("This node is excluded, because %s. It stays idle unless the job needs it", reason)
+            self.hand_over()
+        finally:
+            self._changed.acquire()
+        self._session.handed_over(time.monotonic())
+        self._session_thread.wake()
+
     def _make_join_request(self) -> NodeOffer:
         options = self._options
         if self._port is not None:
@@ -369,6 +397,7 @@ class LighthouseRendezvous:
             options.replica,
             options.has_default_keep_alive,
             options.launcher,
+            options.host,
         )
 
     def _rejoin_if_evicted(self) -> None:
@@ -404,7 +433,8 @@ class LighthouseRendezvous:
         silent_s = now - session.last_received_at
         if silent_s > options.connect_timeout_s:
             raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
-        if options.waits_as_spare and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
+        may_wait = options.waits_as_spare or session.has_handed_over
+        if may_wait and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
             self._spare_at = now
         began_at = max(began_at, self._spare_at)
         if now - began_at > options.join_timeout_s and session.is_answered:
@@ -430,7 +460,16 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
         [Node(n.name, n.offer.address, n.offer.local_world_size, n.offer.node_rank) for n in formed.nodes]
     )
     rank = next(index for index, node in enumerate(nodes) if node.name == name)
-    master = formed.nodes[0].offer
+    master, history = formed.nodes[0].offer, formed.history or NodeHistory()
+    excluded = tuple(each.node for each in history.excluded)
     return Round(
-        formed.id.number, formed.restart_count, rank, nodes, master.address, master.port, formed.purpose
+        formed.id.number,
+        formed.restart_count,
+        rank,
+        nodes,
+        master.address,
+        master.port,
+        formed.purpose,
+        excluded,
+        history.actions,
     )

@@ -36,6 +36,10 @@ class Round(NamedTuple):
     """The configured port, or a port that was free on the first node when that node joined."""
     purpose: str = ""
     """The purpose for which the previous round was ended, if any. See ``PlannedRestarts``."""
+    excluded: tuple[str, ...] = ()
+    """The live nodes that were left out, because they are faulty or drained."""
+    actions: tuple[tuple[int, str], ...] = ()
+    """The run's latest decisions about such nodes, as numbered sentences."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""

@@ -99,6 +99,14 @@ class NodeSession:
         """The next change carries it, which is the failure or the request for a round."""
         self._report = self._report._replace(origin=self._report.origin or origin)
 
+    def handed_over(self, now: float) -> None:
+        if self._report.offer is not None:  # otherwise, a round has needed this node after all
+            self._report, self._report_timer.due_at = self._report._replace(has_handed_over=True), now
+
+    def request_status(self, now: float) -> None:
+        """Make ``is_answered`` false until the lighthouse has sent its current status."""
+        self._change(now)
+
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         """The next periodic report carries these."""
         self._report = self._report._replace(step=step, mirrored_step=mirrored_step, is_mirror_saved=is_saved)
@@ -157,6 +165,17 @@ class NodeSession:
         is_waiting = self._report.offer is not None and self.is_answered
         waiting = self.waiting if is_waiting else None
         return waiting is not None and waiting.reason is RoundReason.GOES_ON and waiting.have > 0
+
+    @property
+    def exclusion_reason(self) -> str:
+        """Why the job leaves this node out, or an empty string."""
+        excluded = self.status.excluded if self.status and self.is_answered else ()
+        return next((each.reason for each in excluded if each.node == self.name), "")
+
+    @property
+    def has_handed_over(self) -> bool:
+        """Whether this node has been excluded since its last round."""
+        return self._report.has_handed_over
 
     @property
     def end(self) -> RunEnd:
@@ -231,7 +250,7 @@ class NodeSession:
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             self.round = formed.round
             self._report = self._report._replace(
-                round=formed.round.id.number, offer=None, purpose="", origin=None
+                round=formed.round.id.number, offer=None, purpose="", origin=None, has_handed_over=False
             )
 
     def _on_run_status(self, status: RunStatus, now: float) -> None:

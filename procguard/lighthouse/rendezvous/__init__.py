@@ -5,6 +5,7 @@ workers on a fixed set of nodes. Agents join the lighthouse (the quorum server) 
 ``rdzv/RUN_ID``, so its regular failure detection covers them too.
 
 - ``formation``: the rules for forming a round. Start here.
+- ``bad_nodes``: which live nodes a round leaves out.
 - ``run``: the state of a run.
 - ``store``: the key-value store of a round.
 - ``requests``: the message handlers.

@@ -22,7 +22,7 @@ from procguard.lighthouse.rendezvous.replacement import is_predecessor_lost, mir
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
-from procguard.wire.messages import Cause, CauseKind, Settings
+from procguard.wire.messages import Cause, CauseKind, Settings, StopScope
 from procguard.wire.node_list_messages import LeaseUpdate
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
@@ -89,6 +89,7 @@ class RendezvousRequests:
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
             self._timers.start(Timer.NODES_RECONNECT, self._members.jobs[job_id], now, keep_alive_s)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
+        is_new |= name in run.nodes and run.nodes[name].has_handed_over != report.has_handed_over
         rejection = run.report(peer, name, report)
         if rejection is not None:
             self._outbox.send(peer, rejection)
@@ -139,7 +140,9 @@ class RendezvousRequests:
                 tuple([node.name for node in nodes]),
                 max([0, *(each.step for each in run.nodes.values())]),
             )
-            views[job_id] = RunView(run.status(self._ids.epoch), names, step, mirrored_step(run))
+            views[job_id] = RunView(
+                run.status(self._ids.epoch), names, step, mirrored_step(run), run.round, run.drain_obstacle
+            )
         return views
 
     # --- decisions
@@ -236,6 +239,7 @@ class RendezvousRequests:
                 self._timers.start(Timer.NODES_RECONNECT, job, now, EVICTION_RECHECK_S)
         settling |= self._timers.is_running(Timer.NODES_RECONNECT, job)
         run.update(live, ended, settling=settling)
+        _apply_drains(job, run)
         if run.is_abandoned(live) and not settling:
             self._timers.stop(Timer.NODES_AWAITED, run)
             self._timers.stop(Timer.RESTART_LIMIT, run)
@@ -244,6 +248,7 @@ class RendezvousRequests:
         if run.cancel_reason or run.end is not RunEnd.OPEN:
             self._answer(run, run.store.end())
         outcome = run.form(live, self._ids.epoch, settling=settling)
+        run.record_time(now)
         self._set_timer(run, now)
         self._tolerate_stalls(job, run, now)
         is_open = run.exceeds_restart_limit and not run.is_failure_confirmed
@@ -310,6 +315,13 @@ class RendezvousRequests:
 
 def _slots(job: Job) -> Iterable[Slot]:
     return (slot for member in job.members.values() if member.live for slot in member.slots.values())
+
+
+def _apply_drains(job: Job, run: Run) -> None:
+    for member in job.live():
+        if member.stop_scope is StopScope.GROUP:
+            run.drain(member.replica_id, member.stop_reason)
+            member.stop_scope, member.stop_reason = StopScope.NONE, ""
 
 
 def _change_messages(run: Run, before: RunStatus) -> list[str]:

@@ -14,14 +14,17 @@ from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
+from procguard.lighthouse.rendezvous.bad_nodes import BadNodes
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.store import Store
 from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection
 from procguard.wire.rendezvous_messages import (
+    DRAIN,
     CancelCause,
     CancelKind,
     Finish,
+    NodeHistory,
     NodeOffer,
     NodeReport,
     RoundAssignment,
@@ -48,6 +51,8 @@ class LiveNode(NamedTuple):
 class Node:
     __slots__ = (
         "can_restart",
+        "has_handed_over",
+        "host",
         "incarnation",
         "is_mirror_saved",
         "mirrored_step",
@@ -69,7 +74,8 @@ class Node:
         """The node's request to join the next round."""
         self.step = 0
         self.mirrored_step: int | None = None
-        self.is_mirror_saved = False
+        self.is_mirror_saved = self.has_handed_over = False
+        self.host = ""
 
 
 class Run:
@@ -109,6 +115,8 @@ class Run:
         self.store = Store(0)
         self.notes = Notes()
         """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
+        self._bad_nodes = BadNodes()
+        self._running_since: float | None = None
         self._highest_round_number = 0
         """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}
@@ -129,7 +137,7 @@ class Run:
                 return rejection
         node.peer, node.serial = peer, report.serial
         node.step, node.mirrored_step = report.step, report.mirrored_step
-        node.is_mirror_saved = report.is_mirror_saved
+        node.is_mirror_saved, node.has_handed_over = report.is_mirror_saved, report.has_handed_over
         if report.claim is not None:
             self._restore_round(report.claim)
         self.nodes[name] = node
@@ -151,6 +159,8 @@ class Run:
     def _apply_new_report(self, name: str, node: Node, report: NodeReport) -> None:
         self._highest_round_number = max(self._highest_round_number, report.round)
         is_in_round = self._rank_of(name, node) is not None
+        if report.origin and self._is_about_round(name, node, report):
+            self._bad_nodes.record_origin(report.origin)
         if report.purpose and self._is_about_round(name, node, report):
             self._restart_for(report.purpose, f"{name} requested a {report.purpose}", name)
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
@@ -163,7 +173,7 @@ class Run:
             if is_in_round:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
-            self.limits = report.offer.limits
+            self.limits, node.host = report.offer.limits, report.offer.host
             self.nodes[name] = self.nodes.pop(name)  # move the node to the end of the arrival order
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
@@ -181,6 +191,7 @@ class Run:
     def _begin_round(self, round: RoundAssignment) -> None:
         self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
         self._cancel_cause, self._purpose = CancelCause(), ""
+        self._bad_nodes, self._running_since = BadNodes(round), None
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
@@ -210,6 +221,33 @@ class Run:
             self.failure = self.cancel_reason = ""
         self._purpose = self._purpose or purpose
         self.cancel_round(reason, node=node)
+
+    @property
+    def drain_obstacle(self) -> str:
+        """Why no node of the current round can be drained, or an empty string."""
+        if self.limits is None or self.cancel_reason or self.finished or self.end is not RunEnd.OPEN:
+            return "the workers are restarting or finishing"
+        if not self._bad_nodes.is_supported:
+            return "not all nodes run a procguard-run that supports it; send SIGTERM to its launcher instead"
+        if len(self._ranks) + len(self._spares()) <= self.limits.min_nodes:
+            return (
+                "the job has no spare, and --nnodes allows no fewer nodes; start the command on another node"
+            )
+        return ""
+
+    def drain(self, name: str, reason: str) -> None:
+        """Restart the workers without this node after their current step, unless there is an obstacle."""
+        node = self.nodes.get(name)
+        if node and self._rank_of(name, node) is not None and not self.drain_obstacle:
+            self._bad_nodes.drain(name, reason)
+            self._restart_for(DRAIN, f"{name} is being drained", name)
+
+    def record_time(self, now: float) -> None:
+        """Measure how long the round runs. Call this after each change."""
+        if not self.cancel_reason and self._running_since is None:
+            self._running_since = now
+        elif self.cancel_reason and self._running_since is not None:
+            self._bad_nodes.ran_s, self._running_since = now - self._running_since, None
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
@@ -248,13 +286,16 @@ class Run:
             self.finish(RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}")
         if self.cancel_reason and not settling:
             self._check_restart_is_possible(len(live))
-        joining = [
-            name
-            for name, node in self.nodes.items()
-            if node.offer and self._rank_of(name, node) is None and not live[name].suspect
-        ]
+        joining = [name for name in self._spares() if not live[name].suspect]
         if self.limits and not self.finished and should_grow(len(joining), len(survivors), self.limits):
             self.cancel_round(f"{joining[0]} is waiting to join")
+
+    def _spares(self) -> list[str]:
+        return [
+            name
+            for name, node in self.nodes.items()
+            if node.offer and self._rank_of(name, node) is None and not self._bad_nodes.is_excluded(name)
+        ]
 
     def _cancel_without(self, name: str, cause: Cause | None) -> None:
         why = cause or "it did not reconnect after the lighthouse restarted"
@@ -289,11 +330,7 @@ class Run:
         if self.round is not None and not self.cancel_reason:
             self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
             return self.waiting
-        candidates = [
-            Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
-            for name, offer in requesting.items()
-        ]
-        outcome = decide(candidates, self._absent(live, requesting), self.limits, wait_expired=wait_expired)
+        outcome, history = self._choose_nodes(live, requesting, self.limits, wait_expired=wait_expired)
         if isinstance(outcome, RoundWaiting):
             self.waiting = outcome
             return outcome
@@ -302,11 +339,40 @@ class Run:
         )
         self.restart_count += bool(self.failure)
         round_id = RoundId(epoch, self._highest_round_number + 1)
-        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose)
+        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose, history)
         self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
         return formed
+
+    def _choose_nodes(
+        self,
+        live: Mapping[str, LiveNode],
+        requesting: Mapping[str, NodeOffer],
+        limits: RunLimits,
+        *,
+        wait_expired: bool,
+    ) -> tuple[tuple[str, ...] | RoundWaiting, NodeHistory | None]:
+        candidates = [
+            Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
+            for name, offer in requesting.items()
+        ]
+        outcome = decide(candidates, self._absent(live, requesting), limits, wait_expired=wait_expired)
+        if isinstance(outcome, RoundWaiting):
+            return outcome, None
+        bad, hosts = self._bad_nodes, {name: node.host or name for name, node in self.nodes.items()}
+        ready = {each.name: hosts[each.name] for each in candidates if not each.suspect}
+        planned = bad.plan(ready, limits.min_nodes, has_failed=bool(self.failure))
+        bad.excluded = planned.excluded
+        if planned.excluded:
+            # A node that leaves may hold the only copy of its ranks' newest snapshot.
+            leaving = [
+                each.name for each in candidates if bad.is_excluded(each.name) and each.last_rank is not None
+            ]
+            awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
+            wanted = [each for each in candidates if not bad.is_excluded(each.name)]
+            outcome = decide(wanted, awaited, limits._replace(last_call_s=0.0), wait_expired=wait_expired)
+        return outcome, None if isinstance(outcome, RoundWaiting) else bad.conclude(planned, outcome, hosts)
 
     def is_abandoned(self, live: Mapping[str, LiveNode]) -> bool:
         """Return whether all nodes are gone, so that another run can reuse the ID."""
@@ -331,6 +397,7 @@ class Run:
             self.waiting,
             self._cancel_cause,
             self._purpose,
+            self._bad_nodes.excluded,
         )
 
     def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:
