@@ -47,7 +47,7 @@ class WorkerRunner:
         self._plan, self._state, self.preparation = plan, state, preparation
         self._events, self._post, link = events, post, preparation.link
         # Holds the workers' in-memory checkpoints, so it must outlive the workers
-        self.snapshots = SnapshotKeeper()
+        self.snapshots = SnapshotKeeper(plan.shutdown_timeout)
         stack.callback(self._close_snapshots)
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, plan.on_agent_death, link))
@@ -117,6 +117,7 @@ class WorkerRunner:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
             with self._standby.starting(starts) if self._standby else nullcontext() as forker:
                 self.workers.start(starts, forker)
+            self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)
         except UsageError as error:
             self._post(machine.NotStarted(str(error)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import socket
 import time
 from collections.abc import Callable
@@ -72,6 +73,17 @@ class SnapshotClient:
 
     def announce_warning(self, topic: str, text: str) -> None:
         self._update(WorkerUpdate(warning=(printable(topic), abridge(printable(text), WARNING_CHARS_MAX))))
+
+    def announce_write_progress(self) -> None:
+        """Keep the launcher from writing too. A launcher that does not read must not block the write."""
+        with suppress(ValueError):  # the client is closed
+            poll = select.poll()
+            poll.register(self._socket, select.POLLOUT)
+            if poll.poll(0):
+                self._update(WorkerUpdate(writing=True))
+
+    def announce_write_time(self, write_s: float) -> None:
+        self._update(WorkerUpdate(write_s=write_s))
 
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""

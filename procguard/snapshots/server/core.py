@@ -10,8 +10,9 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from uuid import uuid4
@@ -21,7 +22,9 @@ from procguard.errors import ProtocolError, UsageError
 from procguard.snapshots import channel
 from procguard.snapshots.server import messages
 from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate, WorkerUpdate
+from procguard.snapshots.server.peaks import MemoryPeaks
 from procguard.snapshots.server.store import SnapshotStore
+from procguard.snapshots.server.worker_writes import WorkerWrites
 from procguard.snapshots.server.writer import SnapshotWriter, logging_bugs
 from procguard.snapshots.storage.locations import Location, locate
 from procguard.system.logs import once_per_console
@@ -40,12 +43,14 @@ class SnapshotServer:
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shutdown_timeout_s: float = inf) -> None:
         self.stop_requested = False
         self.warnings: dict[str, str] = {}
         self.has_begun_resume = False
         self._store = SnapshotStore()
-        self._writer = SnapshotWriter(self._store)
+        self._worker_writes = WorkerWrites(shutdown_timeout_s)
+        self._writer = SnapshotWriter(self._store, self._worker_writes)
+        self._peaks: MemoryPeaks | None = None
         self._node = uuid4().hex
         self._connections: set[socket.socket] = set()
         self._report = DIRECTORY_REPORT.read(os.environ)
@@ -88,6 +93,11 @@ class SnapshotServer:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
         return self._store.has_saved(has_stepped=has_stepped)
 
+    def measure_memory(self, pids: Callable[[], Collection[int]]) -> None:
+        """Call whenever workers start. Another thread calls ``pids`` to get the running workers."""
+        self._peaks = self._peaks or MemoryPeaks(pids, lambda: self._socket_path)
+        self._peaks.expect_growth()
+
     def before_workers_stop(self, *, is_final: bool) -> None:
         """Call before signaling the workers. ``is_final`` means that they will not be restarted."""
         if is_final:
@@ -109,6 +119,8 @@ class SnapshotServer:
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the memory."""
+        if self._peaks is not None:
+            self._peaks.close()
         if self._writer.close():
             self._store.close()
         with suppress(OSError):
@@ -164,6 +176,8 @@ class SnapshotServer:
             return
         if request.ranks:  # the new workers resume, which writes whatever is still needed
             self.has_begun_resume = True
+            if self._peaks is not None:
+                self._peaks.expect_growth()
             mirror_service.end_session()
             self._writer.cancel_save()
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
@@ -194,6 +208,10 @@ class SnapshotServer:
             self._store.record_earlier_steps(path, update.earlier)
         elif update.finished is not None:
             self._writer.record_finish(path, update.finished)
+        elif update.writing:
+            self._worker_writes.record_progress()
+        elif update.write_s is not None:
+            self._worker_writes.record_duration(update.write_s)
         elif update.warning is not None:
             self.warnings[update.warning[0]] = update.warning[1]
 

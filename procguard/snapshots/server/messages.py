@@ -68,6 +68,10 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """From rank 0: the job has ended normally with the checkpoint of this step."""
     warning: tuple[str, str] | None = None
     """A topic, and a text for the launcher's last line and its report. An empty text withdraws the topic."""
+    writing: bool = False
+    """The worker's own write of a checkpoint has just made progress."""
+    write_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    """How long the worker needs for its part of a checkpoint, as measured by the one that it has written."""
 
 
 class ServerUpdate(Struct, frozen=True):

@@ -11,6 +11,7 @@ from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Damaged, Part
+from procguard.snapshots.server.client import SnapshotClient
 from procguard.snapshots.writing import DiskStatus, Write, free_space
 
 STALL_S = 30.0
@@ -25,10 +26,10 @@ _log = logging.getLogger(__name__)
 
 
 class DiskWrites:
-    """``keep`` is the number of checkpoints to keep."""
+    """``keep`` is the number of checkpoints to keep. The launcher learns of the writes through ``link``."""
 
-    def __init__(self, directory: CheckpointDirectory, keep: int) -> None:
-        self._directory, self._keep = directory, keep
+    def __init__(self, directory: CheckpointDirectory, keep: int, link: SnapshotClient | None) -> None:
+        self._directory, self._keep, self._link = directory, keep, link
         self.status = DiskStatus(directory, STALL_S)
         self._write: Write | None = None
         self._last_step: int | None = None
@@ -39,6 +40,8 @@ class DiskWrites:
         def work(write: Write, part: Part, read: ReadChunk) -> None:
             free_space(self._directory, part, is_only_write=True)
             write.write(part, read)
+            if self._link is not None:
+                self._link.announce_write_time(write.recurring_s)
             if not write.is_published:  # another rank may complete the checkpoint later
                 self.status.watch_for_publication(part.step)
 
@@ -131,8 +134,12 @@ class DiskWrites:
             self._write.cancel("training has ended")
             self._write.wait(OTHER_WRITER_TIMEOUT_S)
 
+    def _announce_progress(self) -> None:
+        if self._link is not None:
+            self._link.announce_write_progress()
+
     def _start(self, step: int, content: Content, work: Callable[[Write, Part, ReadChunk], None]) -> Write:
-        write = self._write = Write(self._directory, step, self._keep)
+        write = self._write = Write(self._directory, step, self._keep, self._announce_progress)
         self._last_step = step
         write.start(lambda write: work(write, *content()))
         return write

@@ -111,7 +111,7 @@ class Snapshotter:
         self._ranks, self._replica, self._exits_on_restart = ranks, replica, exits_on_restart
         self._resources = ExitStack()
         self._memory = memory = SnapshotMemory(directory, ranks, self._on_restart, self._resources)
-        self._writes = writes = DiskWrites(directory, options.keep_checkpoints)
+        self._writes = writes = DiskWrites(directory, options.keep_checkpoints, memory.link)
         job = job or Job(ONE_REPLICA, memory.job_ids)
         job = replace(job, since=ranks.gather(time.time())[0])
 
