@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -123,19 +124,19 @@ class Hosts:
         self._commands[host].kill()
         self._commands[host].wait()
 
-    def terminate(self, host: int) -> None:
-        """Send SIGTERM to a host's command."""
+    def terminate(self, host: int, number: int = signal.SIGTERM) -> None:
+        """Send a signal to a host's command."""
         (shell,) = psutil.Process(self._commands[host].pid).children()
         # The shell also adopts the host's orphans, which are younger.
-        min(shell.children(), key=psutil.Process.create_time).terminate()
+        min(shell.children(), key=psutil.Process.create_time).send_signal(number)
 
-    def kill(self, host: int, pid: int) -> None:
-        """Send SIGKILL to the process that has this ID on a host, if it is still running."""
+    def kill(self, host: int, pid: int, number: int = signal.SIGKILL) -> None:
+        """Send a signal to the process that has this ID on a host, if it is still running."""
         for process in psutil.Process(self._commands[host].pid).children(recursive=True):
             with suppress(psutil.Error, OSError):
                 status = Path(f"/proc/{process.pid}/status").read_text()
                 if re.search(rf"^NSpid:.*\t{pid}$", status, re.MULTILINE):
-                    process.kill()
+                    process.send_signal(number)
 
     def close(self) -> None:
         """Kill all processes and delete the namespaces."""

@@ -62,6 +62,12 @@ class Network:
         else:
             _ip(f"-n {self._switch} link set v{node} {'master br0' if is_connected else 'nomaster'}")
 
+    def connect_pair(self, first: int, second: int, is_connected: bool) -> None:
+        """Pass or silently drop the traffic between two nodes. Only one pair can be cut at a time."""
+        for node in (first, second):
+            isolated = "off" if is_connected else "on"
+            _ip(f"-n {self._switch} link set v{node} type bridge_slave isolated {isolated}")
+
     def prefix(self, node: int | None) -> list[str]:
         """Return the words that run a command on a node, or with None, on the switch."""
         return ["ip", "netns", "exec", self._name(node)]

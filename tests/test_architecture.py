@@ -66,6 +66,8 @@ PURE = {
     "agent.workers.environment",
     "agent.spec",
     "agent.hangs.limit",
+    "agent.hangs.deadlocks",
+    "agent.hangs.stragglers",
     "agent.hangs.steps",
     "agent.hangs.timers",
     "agent.hangs.detector",

@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-DUMP_FUNCTIONS = ("_dump_fr_trace", "_dump_nccl_trace")
+DUMP_FUNCTIONS = {"_dump_fr_trace": "gloo", "_dump_nccl_trace": "nccl"}
 """Gloo and NCCL record into separate buffers."""
 WINDOW_BEFORE, WINDOW_AFTER = 4, 16
 """How many collectives to report before and after a process group's first unfinished collective."""
@@ -86,6 +86,21 @@ class FlightRecorder:
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
             return None
+
+    def pending_backends(self) -> set[str] | None:
+        """Return the backends that have an unfinished collective, or None if that is unknown."""
+        if not (self.is_initialized() and (position := self.position())):
+            return None
+        native = sys.modules["torch._C._distributed_c10d"]
+        names = [backend for dump, backend in DUMP_FUNCTIONS.items() if hasattr(native, f"{dump}_json")]
+        pending = (key for key, (enqueued, completed) in position.items() if enqueued > completed)
+        return {names[int(key.partition("/")[0])] for key in pending}
+
+    def records_all_backends(self) -> bool:
+        """Whether no process group uses a backend whose operations are invisible here, such as MPI."""
+        configs = sys.modules["torch.distributed.distributed_c10d"]._world.pg_backend_config
+        used = {each.rpartition(":")[2] for config in list(configs.values()) for each in config.split(",")}
+        return used <= set(DUMP_FUNCTIONS.values())
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
         """Return the member ranks and latest collectives of each process group, or None if unavailable.

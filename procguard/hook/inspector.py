@@ -37,6 +37,7 @@ else:
     from . import stacks
 
 LOCK_TIMEOUT_S = 5.0
+DUMP_CACHE_S = 10.0
 THREADS_MAX = 16
 WATCHDOG_STALL_S = 1.0
 """If collectives stall this long and a background thread calls ``os._exit``, assume that a watchdog fired."""
@@ -63,6 +64,7 @@ class Inspector:
         self._threads: dict[str, Any] = {}
         self._stacks_fd = -1
         self._counters: list[str] = []
+        self._dump: tuple[object, dict[str, Any]] = None, {}
         self._changed_at = self._polled_at = 0.0
         self._uncaught: Exception | None = None
         self._has_recorded = self._has_exited = False
@@ -138,6 +140,28 @@ class Inspector:
             error = handled[1] if isinstance(handled, tuple) else handled
             state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
         return {**state, **self._collectives(with_stacks=True)}
+
+    def sample(self) -> dict[str, Any]:
+        """Like ``state``, but cheap enough to repeat, and with ``is_blocked`` of ``deadlocks.Sample``."""
+        state: dict[str, Any] = {}
+        with suppress(Exception):  # inspecting user objects can raise; keep the partial state
+            self._add_threads(state)
+            if counters := self.counters():
+                state |= self._cached_collectives(counters)
+                main = list(stacks.walk(stacks.current_frames().get(self._main_thread)))
+                state["is_blocked"] = self._recorder.records_all_backends() and waits.is_blocked(main)
+        return state
+
+    def _cached_collectives(self, counters: list[str]) -> dict[str, Any]:
+        """A dump holds the GIL for milliseconds. It lags behind the counters, so the cache also expires."""
+        key = counters, time.monotonic() // DUMP_CACHE_S
+        if key != self._dump[0]:
+            self._dump = key, self._collectives(with_stacks=False)
+        return self._dump[1]
+
+    def pending_backends(self) -> set[str] | None:
+        with self._locked(0.1) as is_held:
+            return self._recorder.pending_backends() if is_held else None
 
     def thread_stacks(self) -> list[stacks.Stack]:
         """Return all stacks, the main thread's first. Unlike ``state``, this is cheap enough to repeat."""

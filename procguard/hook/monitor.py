@@ -12,12 +12,14 @@ import os
 import select
 import signal
 import socket
+import time
 from contextlib import suppress
 from typing import Any
 
 from . import VARIABLE, channel
 from .import_log import ImportLog
 from .inspector import Inspector
+from .wait_counts import WaitCounts
 
 REQUEST_TIMEOUT_S = 5.0
 
@@ -28,6 +30,7 @@ class Monitor:
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
+        self._waits = WaitCounts(self._inspector.pending_backends)
         self._counters: list[str] = []
         """The flight recorder's counters at the last report. Any change counts as progress."""
 
@@ -81,9 +84,7 @@ class Monitor:
         self._inspector.attach_signal_thread()
         with suppress(OSError):  # stop serving if the script closes the socket's file descriptor
             while True:
-                poll = select.poll()
-                poll.register(fd, select.POLLIN)
-                if poll.poll(self._settings["interval_s"] * 1000):
+                if self._await_request(fd):
                     listener = socket.socket(fileno=fd)
                     try:
                         self._answer(listener.accept()[0])
@@ -97,12 +98,27 @@ class Monitor:
                         self._inspector.reopen()
                 self._report_progress()
 
+    def _await_request(self, fd: int) -> bool:
+        """Take samples until a request arrives. Return False if a progress report is due first."""
+        poll = select.poll()
+        poll.register(fd, select.POLLIN)
+        deadline = time.monotonic() + self._settings["interval_s"]
+        while (delay_s := self._waits.delay_s()) < deadline - time.monotonic():
+            if poll.poll(delay_s * 1000):
+                return True
+            self._waits.sample()
+        return bool(poll.poll(max(0.0, deadline - time.monotonic()) * 1000))
+
     def _answer(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, ValueError):
             connection.settimeout(REQUEST_TIMEOUT_S)
             request = channel.receive(connection)
             if request == "state":
                 channel.send(connection, self._inspector.state())
+            elif request == "sample":
+                channel.send(connection, self._inspector.sample())
+            elif request == "wait counts":
+                channel.send(connection, self._waits.take())
             elif request == "stacks":
                 channel.send(connection, [self._inspector.batches_loaded(), self._inspector.thread_stacks()])
             elif self._imports:

@@ -10,10 +10,14 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import Any
 
+from .wait_counts import is_main_thread_parked
+
 C10D = "/torch/distributed/distributed_c10d.py"
+RANK_GROUP = "/adapters/torch/groups/rank_group.py"
 PEER_ARGUMENTS = {"send": "dst", "recv": "src"}
 """Maps each point-to-point function of c10d to its argument that holds the peer's rank."""
 _NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(")
+_UNTIMED_WAIT = re.compile(r"([\w.]+)\.wait\(\)")
 _POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
 
 Frames = Sequence[tuple[FrameType, int]]
@@ -35,6 +39,18 @@ def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[st
         if name in PEER_ARGUMENTS and isinstance(peer := frame.f_locals.get(PEER_ARGUMENTS[name]), int):
             return {"members": [peer]}
     return {} if is_blocked and frames and _is_native_wait(*frames[-1]) else None
+
+
+def is_blocked(main: Frames) -> bool:
+    """Whether the main thread certainly cannot continue until an operation of c10d completes."""
+    frame, line = main[-1]
+    file, function = frame.f_code.co_filename, frame.f_code.co_name
+    if file.endswith((C10D, RANK_GROUP)) and detect_wait_for_ranks(main) is not None:
+        return True
+    if function == "_engine_run_backward":  # DDP waits for its buckets at the end of the backward pass
+        return is_main_thread_parked()
+    receivers = _UNTIMED_WAIT.findall(linecache.getline(file, line or 0))
+    return any(_is_torch_object(frame, receiver, "Work") for receiver in receivers)
 
 
 def joined_thread(frames: Frames) -> int | None:
@@ -63,12 +79,16 @@ def _is_native_wait(frame: FrameType, line: int) -> bool:
             if not loop and frame.f_globals.get(receiver) is not os:
                 return True
             continue
-        import inspect  # imported lazily, because it would double the hook's import time
-
-        first, *attributes = receiver.split(".")
-        value = frame.f_locals.get(first, frame.f_globals.get(first))
-        for attribute in attributes:
-            value = inspect.getattr_static(value, attribute, None)
-        if any(base.__name__ == "Store" and "torch" in base.__module__ for base in type(value).__mro__):
+        if _is_torch_object(frame, receiver, "Store"):
             return True
     return False
+
+
+def _is_torch_object(frame: FrameType, dotted_name: str, class_name: str) -> bool:
+    import inspect  # imported lazily, because it would double the hook's import time
+
+    first, *attributes = dotted_name.split(".")
+    value = frame.f_locals.get(first, frame.f_globals.get(first))
+    for attribute in attributes:
+        value = inspect.getattr_static(value, attribute, None)
+    return any(base.__name__ == class_name and "torch" in base.__module__ for base in type(value).__mro__)

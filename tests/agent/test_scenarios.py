@@ -1,4 +1,4 @@
-"""Runs the files in ``scenarios/`` against the state machines of a group and of a node.
+"""Runs the files in ``scenarios/`` against the state machines of a group, a node and a world.
 
 Each line that starts with ``>`` is a call, and the indented lines below it are its expected effects.
 ``REWRITE_SCENARIOS=1`` writes the actual effects into the files, for review with ``git diff``.
@@ -21,6 +21,7 @@ from procguard.process.exits import Exit, ExitKind
 from procguard.report.console.events import Log
 from procguard.wire.messages import LeaveReason
 from procguard.wire.rendezvous_messages import CancelKind
+from tests.agent.hangs.world import World
 from tests.agent.node.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
 
@@ -102,7 +103,8 @@ class Nodes:
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_scenario(path):
-    system, expected, actual = Group() if path.stem.startswith("group") else Nodes(), path.read_text(), ""
+    system = {"group": Group, "node": Nodes, "world": World}[path.stem.partition("_")[0]]()
+    expected, actual = path.read_text(), ""
     for line in expected.splitlines(keepends=True):
         actual += line * (not line.startswith(" "))
         if line.startswith(">"):

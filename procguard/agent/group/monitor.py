@@ -14,12 +14,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from pathlib import Path
+from queue import SimpleQueue
 
 from procguard.agent.group import machine
 from procguard.agent.group.events import EventReporter
 from procguard.agent.hangs.collector import ExchangeFn
 from procguard.agent.hangs.investigator import Investigator, Stall
 from procguard.agent.hangs.liveness import Hang, Liveness, SharedDetector
+from procguard.agent.hangs.world_watch import Straggling, WorldWatch
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.event_lines import EventLines
@@ -27,17 +29,23 @@ from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.processes import Workers
 from procguard.agent.workers.results import RoundState
 from procguard.process.health.process_tree import owner_of
+from procguard.report.console.launch import log_lines
+from procguard.report.console.wording import event_line
 from procguard.system.threads import JobThread
-from procguard.wire.rendezvous_messages import CancelKind
+from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
 
 IDLE_REPORT = struct.Struct(">Qd?")
 """A node's report: round number, idle time in seconds, and a flag that asks all nodes to report too."""
-STILL_REPORT = struct.Struct(">d")
-"""Follows ``IDLE_REPORT``, except from earlier releases: how long the node's workers have stood still."""
+STILL_REPORT = struct.Struct(">dd")
+"""Follows ``IDLE_REPORT``: how long the node's workers have stood still, and their startup limit.
+
+Earlier releases omit one or both.
+"""
 EXCHANGE_PERIOD = 2
 """How often the nodes exchange idle times, in multiples of ``HangDetector.interval_s``."""
+STRAGGLER_HINT = "It stays in the job; `procguard drain` moves a host's ranks to a spare"
 
 
 class WorkerMonitor:
@@ -62,7 +70,7 @@ class WorkerMonitor:
         link: GroupLink,
         stack: ExitStack,
     ) -> None:
-        self._state, self._events = state, events
+        self._state, self._events, self._hangs, self._console = state, events, hangs, link.console
         self.hook = WorkerHook(
             stack,
             diagnose=plan.diagnosis,
@@ -83,12 +91,19 @@ class WorkerMonitor:
             else None
         )
         self.liveness = Liveness(link.environment, directory, plan.stuck_timeout_s, hangs, post, stack)
+        self._straggling: SimpleQueue[Straggling] = SimpleQueue()
+        self._world: WorldWatch | None = None
+        if plan.diagnosis and not plan.replicas:
+            self._world = WorldWatch(self.hook, hangs, exchange_values, post, self._straggling.put)
+            stack.callback(self._world.close)
 
     def begin_round(self) -> None:
         self.reporter.poll()
         self.hook.begin_round()
         self.reporter.starting()
         self.investigator.begin_round(self._state.round, self._state.group.workers)
+        if self._world:
+            self._world.begin_round(self._state.round, self._state.group.workers, self._state.hostname)
 
     def check(self, *, is_round_active: bool) -> None:
         self.liveness.check(self._state.pids)
@@ -98,6 +113,12 @@ class WorkerMonitor:
             self.investigator.check(self._state.pids)
             if self._idle_time_exchange and len(self._state.round.nodes) > 1:
                 self._idle_time_exchange.check(self._state.round.number)
+            if self._world:
+                self._world.check(self._state.pids)
+        while not self._straggling.empty():
+            lines, summary = self._straggling.get()
+            log_lines(event_line(self._hangs.last_step, line, STRAGGLER_HINT) for line in lines)
+            self._console.set_warning("stragglers", summary)
 
     def on_hang(self, hang: Hang, workers: Workers) -> machine.WorkerHangs | None:
         """Handle the timeout of a single worker.
@@ -130,13 +151,19 @@ class WorkerMonitor:
         return machine.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_uninterruptible=hang.is_stuck)
 
     def on_stall(self, stall: Stall) -> machine.WorkerHangs | None:
-        """Handle an expired progress timeout: mark the blamed workers as hung, and return an event.
+        """Handle a timeout or a deadlock: mark the blamed workers as hung, and return an event.
 
         Return None if ``stall`` is from an earlier round, or if all workers have exited.
         """
         running, workers = self._state.pids, self._state.group.workers
         if stall.round is not self._state.round or not running:
             return None
+        nodes, ends = stall.round.nodes, stall.deadlock.links if stall.deadlock else ()
+        is_repeated = stall.diagnosis.summary == self.investigator.previous_summary
+        if ends and is_repeated and self._hangs.last_step is None:
+            return (
+                None  # neither end could be replaced, so wait for the link instead of using up the restarts
+            )
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
             self._state.mark_hung(rank, stall.why, timer_expired=False)
@@ -145,8 +172,17 @@ class WorkerMonitor:
         )
         text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
         stacks = f" (stacks: {path})" if path else ""
-        self.reporter.hung(f"{text}{stacks}", stall.diagnosis.details, stall.diagnosis.culprits)
-        return machine.WorkerHangs(min(hung), text)
+        self.reporter.hung(
+            f"{text}{stacks}",
+            stall.diagnosis.details,
+            stall.diagnosis.culprits,
+            deadlock_hosts=stall.diagnosis.hosts if stall.deadlock else None,
+        )
+        if not ends:
+            return machine.WorkerHangs(min(hung), text)
+        self.investigator.record_broken_links(stall.diagnosis)
+        links = tuple((nodes[first].name, nodes[second].name) for first, second in ends)
+        return machine.WorkerHangs(min(hung), text, origin=FailureOrigin(links=links))
 
     def record_exits(self) -> None:
         """Pass the workers' exits to the root cause analysis.
@@ -183,9 +219,11 @@ class IdleTimeExchange:
     def exchange(self, round_number: int) -> None:
         with self._hangs as detector:
             (idle_s, is_requesting), still_s = detector.local_idle_s(), detector.local_still_s()
+            startup_limit_s = detector.startup_limit_s
         note = (
-            IDLE_REPORT.pack(round_number, idle_s, is_requesting) + STILL_REPORT.pack(still_s)
-            if is_requesting or self._should_publish
+            IDLE_REPORT.pack(round_number, idle_s, is_requesting)
+            + STILL_REPORT.pack(still_s, startup_limit_s)
+            if is_requesting or self._should_publish or startup_limit_s
             else b""
         )
         values = self._exchange_values("progress", note)
@@ -199,7 +237,7 @@ class IdleTimeExchange:
             return
         notes = [
             IDLE_REPORT.unpack_from(value)
-            + STILL_REPORT.unpack_from(value + STILL_REPORT.pack(0.0), IDLE_REPORT.size)
+            + STILL_REPORT.unpack_from(value + bytes(STILL_REPORT.size), IDLE_REPORT.size)
             for value in values
             if len(value) >= IDLE_REPORT.size
         ]
@@ -209,6 +247,7 @@ class IdleTimeExchange:
             with self._hangs as detector:
                 detector.update_global_idle_s(min(each[1] for each in notes))
                 detector.update_global_still_s(min(each[3] for each in notes))
+                detector.adopt_startup_limit(max(each[4] for each in notes))
 
     def close(self) -> None:
         self._thread.close(0.0, cancel=True)

@@ -6,6 +6,8 @@
   ``collector`` exchanges it with the other nodes.
 - ``blockages`` finds the ranks that others wait for, ``root_cause`` selects the ranks to blame, and
   ``wording`` formats the diagnosis.
+- ``deadlocks`` recognizes the hangs of one world that need no timeout, and ``stragglers`` its slow ranks.
+  ``world_watch`` feeds both, with evidence from ``sampling`` and ``links``.
 """
 
 from __future__ import annotations

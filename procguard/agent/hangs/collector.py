@@ -14,7 +14,7 @@ from dataclasses import replace
 import msgspec
 
 from procguard.agent.hangs import evidence, probe
-from procguard.agent.hangs.evidence import NodeReport, RankState, printable
+from procguard.agent.hangs.evidence import BrokenLinks, NodeReport, RankState, printable
 from procguard.agent.hangs.root_cause import diagnose
 from procguard.agent.hangs.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
@@ -50,6 +50,7 @@ class Collector:
         host: str,
     ) -> None:
         self.round = round_
+        self.broken_links: BrokenLinks | None = None
         self._hook, self._exchange_values = hook, exchange_values if len(round_.nodes) > 1 else None
         self._empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
         """For each local rank, a state with only the global rank and the host set."""
@@ -146,6 +147,8 @@ class Collector:
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
+        if links := self.broken_links or next(filter(None, (note.broken_links for note in notes)), None):
+            return Diagnosis(links.summary, details=found.details, hosts=links.hosts)
         # The progress timeout applies to the whole job, so it does not point to a rank. If it has expired and
         # the diagnosis found nothing, report where the ranks are stuck.
         has_timed_out = self._is_progress_overdue and (self._stopped_for_hang or not is_final)
@@ -182,7 +185,7 @@ class Collector:
         if self._exchange_values is None:
             return None
         with self._lock:
-            note = NodeReport(tuple(self._states.values()), self._is_final)
+            note = NodeReport(tuple(self._states.values()), self._is_final, self.broken_links)
         values = self._exchange_values(
             f"round/{self.round.number}", evidence.encode(note) if note.ranks else b""
         )

@@ -48,6 +48,15 @@ class ProgressAlert(NamedTuple):
     """For a warning, why the workers do not count as standing still."""
 
 
+class WorldStatus(NamedTuple):
+    """The input of ``world_watch``. It is empty unless the workers save snapshots and have no replicas."""
+
+    step: int | None = None
+    step_s: float = 0.0
+    quiet_s: float = 0.0
+    """The time without any progress or collective, or 0 if a deadlock must not cause a restart now."""
+
+
 class HangDetector:
     """Detects hung workers. Call ``advance`` with the current time before each use.
 
@@ -76,16 +85,17 @@ class HangDetector:
         """The longest time that any round has taken to make its first progress."""
         self._timed_out_step, self._retry_timeout_s = -inf, 0.0
         """A step that timed out may have been merely slow, so its retry gets a longer automatic timeout."""
+        self._has_manager = False
         self._begin(now, expects_reports=False)
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
         self._watchdog, self._other_nodes, self._began_at = Watchdog(now), Watchdog(now), now
         self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
-        self._moved_at = self._others_moved_at = now
+        self._moved_at = self._others_moved_at = self._active_at = now
         self._positions: object = None
         self._activity: Activity | None = None
         self._child_seen_at = -inf
-        self._limit.begin_round()
+        self._limit.begin_round(is_one_world=not self._has_manager)
         self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
         self._in_groups: set[int] = set()
@@ -137,7 +147,7 @@ class HangDetector:
             self._stop_tracking_collectives(pid, "the process group has been destroyed")
         elif report.state is None:
             self._in_groups.add(pid)
-            self._moved_at = now
+            self._moved_at = self._active_at = now
             if not self._reporters:
                 self._was_timed_by_collectives = not self._expects_reports
                 self._record_progress(now, is_step=True, should_arm=self._was_timed_by_collectives)
@@ -147,9 +157,11 @@ class HangDetector:
     def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
         self._limit.set_timeout(report.pid, report.hang_timeout_s)
         if report.step is not None:
+            if not self.steps.last:
+                self._limit.record_startup(now - self._began_at)
             self._limit.step_completed(report.step, now)
         if report.restart_timeout_s is not None:
-            self._restart_after_s = report.restart_timeout_s
+            self._restart_after_s, self._has_manager = report.restart_timeout_s, True
             if not self._expects_reports:  # earlier collectives were part of startup, not training
                 self._expects_reports, self._is_starting, self._was_timed_by_collectives = True, True, False
                 self._disarm("the timeout starts at the first step")
@@ -163,6 +175,8 @@ class HangDetector:
         elif not (report.is_state or report.waiting):
             self._record_progress(now, is_step=False, should_arm=False)
         self._latest[report.pid] = report
+        if report.is_resuming and self.startup_limit_s and not self.is_enforced:
+            state = Signal.LEAVE  # the startup limit includes the time that loading may take
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
         if report.step is not None or self._watchdog.is_waiting:
@@ -220,6 +234,22 @@ class HangDetector:
         """Record the minimum of ``local_still_s`` across all nodes."""
         self._others_moved_at = max(self._others_moved_at, self._now - still_s)
 
+    @property
+    def startup_limit_s(self) -> float:
+        """How long restarted workers may stand still before they report their timeout, or 0."""
+        return self._limit.startup_limit_s
+
+    def adopt_startup_limit(self, limit_s: float) -> None:
+        self._limit.adopt_startup_limit(limit_s)
+
+    def world_status(self) -> WorldStatus:
+        if self._has_manager or not self._limit.limit_s:
+            return WorldStatus()
+        quiet_s = min(self._watchdog.idle_s(self._now), self._now - self._active_at)
+        return WorldStatus(
+            self.last_step, self._pace.step_s or 0.0, 0.0 if self.restart_obstacle else quiet_s
+        )
+
     def wants_positions(self) -> bool:
         """Return whether the workers have been idle for so long that their stacks should be sampled."""
         idle_s = self._watchdog.idle_s(self._now)
@@ -266,13 +296,13 @@ class HangDetector:
             no_restart_reason = obstacle or no_restart_reason
             restart_in_s = None if obstacle else max(0.0, limit_s - still_s)
         if alert and alert.restart_in_s is not None and restart_in_s == 0:
-            self._alert = ProgressAlert(self._describe(idle_s))
+            self._alert = ProgressAlert(self.describe(idle_s))
             return self._alert
         expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
         if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
             self._has_warned, self._alert = True, None
             because = no_restart_reason or f"it has {timeout_s - idle_s:.0f} s left to return"
-            return ProgressAlert(self._describe(idle_s), False, because)
+            return ProgressAlert(self.describe(idle_s), False, because)
         if idle_s < STACK_DUMP_FRACTION * timeout_s:
             self._alert = None
             return None
@@ -282,7 +312,7 @@ class HangDetector:
         is_restarting = self._is_starting and self._watchdog.is_armed
         if not alert.is_early or idle_s < timeout_s + is_restarting * GAP_FACTOR * self._startup_s:
             return None
-        why = self._describe(idle_s)
+        why = self.describe(idle_s)
         for pid in [pid for pid in self._in_groups if not reports_collectives(pid)]:
             self._stop_tracking_collectives(
                 pid, "the workers no longer run the hook that reports their collectives"
@@ -348,7 +378,7 @@ class HangDetector:
             is_announced = self._alert is not None and self._alert.restart_in_s is not None
             if not is_announced or self._idle_s(self._now) < self._restart_after_s:
                 return 0.0
-        applies = self._watchdog.is_armed and self._no_restart_reason()
+        applies = (self._watchdog.is_armed or self.startup_limit_s) and self._no_restart_reason()
         return self._limit.limit_s if applies else 0.0
 
     def _no_restart_reason(self) -> str:
@@ -363,7 +393,7 @@ class HangDetector:
         )
         return "" if self._fixed_timeout_s or is_confident else "too few steps have been observed"
 
-    def _describe(self, idle_s: float) -> str:
+    def describe(self, idle_s: float) -> str:
         if self.steps.last:
             usual = "" if self._pace.step_s is None else f" (typical step time: {self._pace.step_s:.2f} s)"
             text = f"no step for {idle_s:.0f} s after step {max(self.steps.last.values())}{usual}"

@@ -226,11 +226,19 @@ class RankState(msgspec.Struct, frozen=True):
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
 
 
+class BrokenLinks(NamedTuple):
+    """The links that have ended a round, which no rank state shows, and the hosts to blame."""
+
+    summary: str
+    hosts: tuple[str, ...]
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """The states of one node's ranks. ``is_final`` means that all of these ranks have exited."""
 
     ranks: tuple[RankState, ...]
     is_final: bool = False
+    broken_links: BrokenLinks | None = None
 
 
 def is_communication_error(error: str) -> bool:
@@ -271,7 +279,7 @@ def encode(report: NodeReport) -> bytes:
         )
         for rank in report.ranks
     ]
-    data = zlib.compress(msgspec.json.encode(NodeReport(tuple(brief), report.is_final)))
+    data = zlib.compress(msgspec.json.encode(msgspec.structs.replace(report, ranks=tuple(brief))))
     return data if len(data) <= DATA_BYTES_MAX else b""
 
 

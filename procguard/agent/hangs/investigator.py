@@ -13,7 +13,9 @@ from functools import partial
 from typing import NamedTuple
 
 from procguard.agent.hangs.collector import OTHER_NODES_TIMEOUT_S, Collector, ExchangeFn
+from procguard.agent.hangs.deadlocks import Deadlock
 from procguard.agent.hangs.detector import ProgressAlert
+from procguard.agent.hangs.evidence import BrokenLinks
 from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of
 from procguard.agent.hangs.probe import positions
 from procguard.agent.hangs.wording import grouped_stacks
@@ -31,11 +33,12 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 class Stall(NamedTuple):
-    """A request to restart the workers, because the round has exceeded its progress timeout."""
+    """A request to restart the workers, because the round has timed out or is in a deadlock."""
 
     round: Round
     why: str
     diagnosis: Diagnosis
+    deadlock: Deadlock | None = None
 
 
 class Investigator:
@@ -65,6 +68,8 @@ class Investigator:
         self._stall_diagnosis: Future[None] | None = None
         self._previous_cause: Future[None] | None = None
         self._had_culprit = True
+        self.previous_summary = ""
+        """The cause of the previous round's failure, once it is known."""
         self._sampling: Future[None] | None = None
         self._thread = JobThread("procguard-diagnosis")
         self._is_closed = False
@@ -72,6 +77,7 @@ class Investigator:
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting evidence for a new round. If the previous round failed, log the cause."""
         previous, self._previous_cause = self._collector, None
+        self.previous_summary = ""
         # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._previous_cause = self._thread.submit(lambda: self._log_cause(previous))
@@ -98,6 +104,11 @@ class Investigator:
         elif wants_sample:
             self._sampling = self._thread.submit(partial(self._sample, pids))
             self._sampling.add_done_callback(Future.result)
+
+    def record_broken_links(self, diagnosis: Diagnosis) -> None:
+        """Make this the round's diagnosis on all nodes."""
+        if self._collector:
+            self._collector.broken_links = BrokenLinks(diagnosis.summary, diagnosis.hosts)
 
     def capture_before_stop(self, pids: Mapping[int, int], kind: CancelKind) -> None:
         """Capture the workers' states if they are about to be terminated because a worker on any node failed.
@@ -163,11 +174,15 @@ class Investigator:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
             plan = f"Not restarting, because {late.no_restart_reason}"
             if late.activity is not None:
-                plan = f"Not restarting while {late.activity.value}. Wrap long operations in pause_progress()"
+                plan = (
+                    f"Not restarting while {late.activity.value}; --progress-timeout restarts busy workers "
+                    "too. Wrap long operations in pause_progress()"
+                )
             elif late.restart_in_s is not None:
                 plan = (
                     f"Restarting from the last snapshot in {late.restart_in_s:.0f} s, unless the workers' "
-                    "stacks move. Wrap long operations in pause_progress()"
+                    "stacks move; --progress-timeout or PROCGUARD_TIMEOUT_SEC shortens the wait. "
+                    "Wrap long operations in pause_progress()"
                 )
             text = f"Possible hang ({late.why}){cause}. {plan}."
             _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
@@ -178,7 +193,8 @@ class Investigator:
         if diagnosis.summary:
             self._write(diagnosis, collector)
         self._post(diagnosis)
-        self._had_culprit = bool(diagnosis.culprits)
+        self.previous_summary = diagnosis.summary
+        self._had_culprit = bool(diagnosis.culprits or diagnosis.hosts)
 
     def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:
         # A worker crash is already recorded in its own event and error file.

@@ -2,6 +2,9 @@
 
 Workers *stand still* while they make no progress and their stacks do not move. One long blocking call looks
 like a hang, so the limit grows until such a call fits into it.
+
+Restarted workers can hang before they report their timeout. Until they do, the *startup limit* applies: the
+timeout of the earlier workers, plus the time that those took to complete their first step.
 """
 
 from __future__ import annotations
@@ -36,19 +39,32 @@ class HangLimit:
         self._survived_s = self._retry_limit_s = 0.0
         self._step = self._stopped_step = -1
         self._passed_at = inf
+        self.startup_limit_s = 0.0
+        """0 in the first round, and once this round's workers have reported a timeout or a step."""
+        self._last_timeout_s = self._startup_s = 0.0
+        self._is_starting = True
 
     @property
     def limit_s(self) -> float:
         """0 if no worker has asked to be restarted."""
-        if not self._timeouts_s:
+        if not (timeout_s := max(self._timeouts_s.values(), default=self.startup_limit_s)):
             return 0.0
-        return max(
-            LIMIT_S_MIN, *self._timeouts_s.values(), self._retry_limit_s, GAP_FACTOR * self._survived_s
-        )
+        return max(LIMIT_S_MIN, timeout_s, self._retry_limit_s, GAP_FACTOR * self._survived_s)
+
+    def record_startup(self, seconds: float) -> None:
+        """Record how long this round's workers took to complete their first step."""
+        self._startup_s = max(self._startup_s, seconds)
+        self._is_starting, self.startup_limit_s = False, 0.0
+
+    def adopt_startup_limit(self, limit_s: float) -> None:
+        """Use another node's startup limit if it is longer. A node that has just joined has none."""
+        if self._is_starting:
+            self.startup_limit_s = max(self.startup_limit_s, limit_s)
 
     def set_timeout(self, pid: int, timeout_s: float) -> None:
         if timeout_s > 0:
-            self._timeouts_s[pid] = timeout_s
+            self._timeouts_s[pid] = self._last_timeout_s = timeout_s
+            self._is_starting, self.startup_limit_s = False, 0.0
         else:
             self._timeouts_s.pop(pid, None)
 
@@ -67,7 +83,10 @@ class HangLimit:
         if now >= self._passed_at:
             self._retry_limit_s = 0.0
 
-    def begin_round(self) -> None:
+    def begin_round(self, *, is_one_world: bool) -> None:
+        self._is_starting, self.startup_limit_s = is_one_world, 0.0
+        if self._last_timeout_s:
+            self.adopt_startup_limit(max(LIMIT_S_MIN, self._last_timeout_s) + self._startup_s)
         if self._expiring_s:
             self._retry_limit_s, self._stopped_step = (
                 2 * self._expiring_s,

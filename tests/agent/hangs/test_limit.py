@@ -114,6 +114,56 @@ def test_the_wait_also_doubles_if_another_node_caused_the_restart():
     assert node.idle() == 200
 
 
+def restarted_silently():
+    """Return a node whose new worker has reported nothing yet. The slowest start has taken 20 s."""
+    node = Node()
+    node.restart()
+    node.now += 19
+    node.train(6, 7)
+    node.watch.begin_round(2, {1: 0}, [0])
+    return node
+
+
+def test_a_restart_may_stand_still_for_the_timeout_plus_the_startup_time_and_then_for_twice_that():
+    node = restarted_silently()
+    assert node.idle() == 120
+    node.watch.begin_round(3, {1: 0}, [0])
+    assert node.idle(239) is None and node.idle()
+
+
+@pytest.mark.parametrize(("is_resuming", "expected"), [(True, 120), (False, None)])
+def test_the_limit_on_a_restart_covers_the_resume_but_not_a_pause_of_the_script(is_resuming, expected):
+    node = restarted_silently()
+    node.report(is_state=True, paused=1, is_resuming=is_resuming, hang_timeout_s=0.0)
+    assert node.idle() == expected
+
+
+def test_a_restart_that_moves_or_has_no_step_left_is_not_restarted():
+    node = restarted_silently()
+    assert node.idle(position=lambda: node.now) is None
+    node.report(is_state=True)
+    node.report(is_state=True, hang_timeout_s=0.0)
+    assert node.idle() is None
+
+
+def test_a_spare_learns_the_limit_on_a_restart_from_the_other_nodes():
+    spare, notes = Node(), []
+    spare.watch = Detector(None, lambda: spare.now)
+    for node in (restarted_silently(), spare):
+        exchange = IdleTimeExchange(node.watch, lambda topic, note: notes.append(note) or notes)
+        exchange.close()
+        exchange.exchange(1)
+    assert spare.idle() == 120
+
+
+@pytest.mark.parametrize("fields", [{"paused": 1}, {"hang_timeout_s": 0.0}, {"restart_timeout_s": 9.0}, {}])
+def test_deadlocks_are_not_sought_in_a_pause_without_snapshots_or_with_a_manager(fields):
+    node = Node()
+    node.report(is_state=True, **fields)
+    node.idle(10)
+    assert node.watch.world_status().quiet_s == (0 if fields else 10)
+
+
 def test_a_recurring_blocking_call_causes_only_one_restart():
     node = Node()
     assert node.idle(150) == 100

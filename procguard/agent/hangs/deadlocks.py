@@ -1,0 +1,203 @@
+"""Decides whether a world that stands still is in a deadlock that waiting cannot resolve. Does no I/O.
+
+Only positive evidence counts. Every rank must be waiting or stopped, every launcher must keep reporting, and
+the evidence must stay the same for a while. Anything else is left to the timeout in ``limit``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+from math import inf
+
+import msgspec
+
+from procguard.agent.hangs.blockages import States, blocked_calls, find_blockages
+from procguard.agent.hangs.evidence import Call, RankState, library_frames
+from procguard.agent.hangs.root_cause import diagnose
+from procguard.agent.hangs.wording import grouped_stacks, join_truncated, ranks_and_host
+from procguard.agent.spec import Diagnosis
+
+QUIET_S_MIN, HOLD_S_MIN = 4.0, 15.0
+"""When the nodes begin to collect evidence, and how long it must then stay the same."""
+QUIET_STEPS, HOLD_STEPS = 1.1, 1.0
+"""The same two times for slow steps, in step times."""
+GAP_S_MAX = 8.0
+"""A node that has not reported for this long may have been suspended, so the evidence starts over."""
+_OPERATIONS = ("allreduce", "allgather", "reducescatter", "alltoall", "broadcast")
+"""Each has variants that can complete together, such as ``all_gather`` and ``_allgather_base``."""
+
+
+class Sample(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One observation of a rank.
+
+    Attributes:
+        is_blocked: Its main thread cannot continue until an operation of Gloo or NCCL completes. A pending
+            collective does not prove that, because it may be asynchronous.
+        is_sending: It has data in flight.
+        stopped_at_cpu_s: Its CPU time, if a signal has stopped it and no debugger is attached. That time
+            advances in a process that is only being throttled with SIGSTOP.
+    """
+
+    state: RankState
+    is_blocked: bool = False
+    is_sending: bool = False
+    stopped_at_cpu_s: float | None = None
+
+
+class NodeSample(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One observation of a node. ``unreachable`` has the group ranks of the nodes that it cannot reach."""
+
+    serial: int
+    ranks: tuple[Sample, ...]
+    unreachable: tuple[int, ...] = ()
+
+
+class Cause(Enum):
+    STOPPED_RANK = "stopped rank"
+    BROKEN_LINK = "broken link"
+    MISMATCH = "mismatch"
+    CYCLE = "cycle"
+
+
+Links = tuple[tuple[int, int], ...]
+"""Pairs of group ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deadlock:
+    cause: Cause
+    diagnosis: Diagnosis
+    links: Links = ()
+
+
+def quiet_limit_s(step_s: float) -> float:
+    """Return how long the workers may go without a step or a collective before they are sampled."""
+    return max(QUIET_S_MIN, QUIET_STEPS * step_s)
+
+
+class DeadlockMachine:
+    """Follows one round."""
+
+    def __init__(self, nodes: int, world_size: int) -> None:
+        self._nodes, self._world_size = nodes, world_size
+        self._serials: dict[int, int] = {}
+        self._evidence: object = None
+        self._held_since = self._observed_at = -inf
+
+    def observe(self, nodes: Mapping[int, NodeSample], step_s: float, now: float) -> Deadlock | None:
+        """``nodes`` has the latest sample of each node whose workers stand still, by group rank."""
+        samples = {each.state.rank: each for node in nodes.values() for each in node.ranks}
+        links = _links(nodes)
+        is_complete = len(nodes) == self._nodes and len(samples) == self._world_size
+        if not (is_complete and (cause := _find_cause(samples, links))):
+            self._evidence = None
+            return None
+        # The lighthouse keeps the last sample of a launcher that has been suspended.
+        if any(node.serial == self._serials.get(index) for index, node in nodes.items()):
+            return None
+        self._serials = {index: node.serial for index, node in nodes.items()}
+        evidence = cause, links, {rank: _position(each) for rank, each in samples.items()}
+        if evidence != self._evidence or now - self._observed_at > GAP_S_MAX:
+            self._evidence, self._held_since = evidence, now
+        self._observed_at = now
+        if now - self._held_since < max(HOLD_S_MIN, HOLD_STEPS * step_s):
+            return None
+        return Deadlock(cause, _explain(cause, nodes), links)
+
+
+def _links(nodes: Mapping[int, NodeSample]) -> Links:
+    pairs = ((own, other) for own, node in nodes.items() for other in node.unreachable if other in nodes)
+    return tuple(sorted({(min(pair), max(pair)) for pair in pairs}))
+
+
+def _position(sample: Sample) -> object:
+    numbers = {name: group.last for name, group in (sample.state.groups or {}).items()}
+    return sample.stopped_at_cpu_s, numbers, [frame for frame in sample.state.stack if not frame.is_library]
+
+
+def _find_cause(samples: Mapping[int, Sample], links: Links) -> Cause | None:
+    running = {rank: each.state for rank, each in samples.items() if each.stopped_at_cpu_s is None}
+    if not (running and all(state.is_waiting for state in running.values())):
+        return None
+    if links:
+        return Cause.BROKEN_LINK
+    if len(running) < len(samples):
+        return Cause.STOPPED_RANK
+    if any(each.is_sending or each.state.groups is None for each in samples.values()):
+        return None
+    if _has_mismatch(running):
+        return Cause.MISMATCH
+    # Another thread of the script could still make the call that is missing.
+    are_blocked = all(each.is_blocked and not each.state.helpers for each in samples.values())
+    return Cause.CYCLE if are_blocked and _can_nothing_complete(running) else None
+
+
+def _has_mismatch(states: States) -> bool:
+    """Whether a rank is in a collective, and a peer has made a different call with the same number."""
+    signatures: dict[object, set[tuple[str, int]]] = {}
+    pending = set()
+    for state in states.values():
+        for name, group in (state.groups or {}).items():
+            for call in group.calls:
+                key = name, group.members, call.backend, call.number
+                signatures.setdefault(key, set()).add(_signature(call))
+                if call.is_pending:
+                    pending.add(key)
+    return any(len(signatures[key]) > 1 for key in pending)
+
+
+def _signature(call: Call) -> tuple[str, int]:
+    name = call.name.replace("_", "")
+    operation = next((each for each in _OPERATIONS if each in name), name)
+    return operation, call.size if operation in ("allreduce", "broadcast") else 0
+
+
+def _can_nothing_complete(states: States) -> bool:
+    """Whether each rank is in an operation that lacks a peer, and in none that has all its peers."""
+    blockages = find_blockages(states)
+    lacking_calls = sum(len(each.present) for each in blockages if each.call)
+    return (
+        {rank for each in blockages for rank in each.present} == states.keys()
+        and lacking_calls == len(list(blocked_calls(states)))
+        and _transfers(states.values(), "send").isdisjoint(
+            (peer, rank) for rank, peer in _transfers(states.values(), "recv")
+        )
+    )
+
+
+def _transfers(states: Iterable[RankState], function: str) -> set[tuple[int, int]]:
+    """Return ``(rank, peer)`` for the ranks that are in this function of ``torch.distributed``."""
+    return {
+        (state.rank, peer)
+        for state in states
+        if state.wait and any(frame.function == function for frame in library_frames(state.stack))
+        for peer in state.wait.members
+    }
+
+
+def _explain(cause: Cause, nodes: Mapping[int, NodeSample]) -> Diagnosis:
+    samples = [each for _, node in sorted(nodes.items()) for each in node.ranks]
+    states = [each.state for each in samples]
+    if cause is Cause.BROKEN_LINK:
+        found = _blame_links([[nodes[end].ranks[0].state.host for end in link] for link in _links(nodes)])
+    elif cause is Cause.STOPPED_RANK:
+        found = _blame_stopped([each.state for each in samples if each.stopped_at_cpu_s is not None])
+    else:
+        return diagnose(states, len(states), is_stalled=True)
+    return replace(found, details=grouped_stacks(states))
+
+
+def _blame_links(links: Sequence[Sequence[str]]) -> Diagnosis:
+    texts = [f"the link between {first} and {second} is down" for first, second in links]
+    ends = {host for link in links for host in link}
+    return Diagnosis(join_truncated(texts), hosts=tuple(sorted(ends.intersection(*links) or ends)))
+
+
+def _blame_stopped(states: Sequence[RankState]) -> Diagnosis:
+    return Diagnosis(
+        f"a signal has suspended {ranks_and_host(states)}, and the other ranks are waiting",
+        tuple(state.rank for state in states),
+        hosts=tuple(sorted({state.host for state in states})),
+    )

@@ -1,0 +1,117 @@
+"""Finds the ranks of one world that the others keep waiting for, and adds up the cost. Does no I/O.
+
+All ranks have the same step time, so each one samples whether it is waiting in a collective. The remaining
+share of its time takes the place of a replica's compute time in ``lighthouse.health.stragglers``.
+
+A *window* lasts several seconds and contains at least one step. The rule uses the median of the windows, so
+that an evaluation or a save on one rank does not count, however long it takes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import inf, sqrt
+from statistics import median
+from typing import NamedTuple
+
+from procguard.agent.hangs.wording import join_truncated
+from procguard.lighthouse.health.stragglers import find_stragglers
+from procguard.system.text import format_duration
+
+WINDOW_S_MIN = 4.0
+HORIZONS = (7, 21, 63)
+"""Numbers of windows. A large slowdown is certain after a few, and a small one needs many."""
+NOISE_FACTOR = 4.0
+"""Divided by the root of the number of samples, this is over four standard errors of a cost."""
+BUSY_SHARE_MIN = 0.01
+
+
+class Load(NamedTuple):
+    """One rank's latest windows. ``busy`` and ``samples`` have an entry per horizon that it has reached."""
+
+    rank: int
+    host: str
+    busy: tuple[float, ...]
+    samples: tuple[int, ...]
+
+
+class Windows:
+    """The samples of one rank in one round."""
+
+    def __init__(self, rank: int, host: str) -> None:
+        self._rank, self._host = rank, host
+        self._windows: deque[tuple[int, float]] = deque(maxlen=HORIZONS[-1])
+
+    def add(self, samples: int, waiting: int) -> None:
+        if samples:
+            self._windows.append((samples, 1 - waiting / samples))
+
+    def load(self) -> Load:
+        horizons = [list(self._windows)[-count:] for count in HORIZONS if count <= len(self._windows)]
+        busy = (round(median(share for _, share in each), 3) for each in horizons)
+        samples = (len(each) * int(median(count for count, _ in each)) for each in horizons)
+        return Load(self._rank, self._host, tuple(busy), tuple(samples))
+
+
+@dataclass(slots=True)
+class _Account:
+    lost_s: float = 0.0
+    slow_s: float = 0.0
+    until: float = -inf
+
+
+class StragglerMachine:
+    """Follows all rounds of a launch."""
+
+    def __init__(self) -> None:
+        self._accounts: dict[str, _Account] = {}
+        self._current: set[str] = set()
+        self._window_times: deque[float] = deque(maxlen=HORIZONS[-1])
+
+    @property
+    def summary(self) -> str:
+        """A sentence for the last line and the report. Empty if there has been no straggler."""
+        worst_first = sorted(self._accounts.items(), key=lambda item: -item[1].lost_s)
+        texts = [
+            f"{name} cost about {format_duration(each.lost_s)} "
+            f"({each.lost_s / each.slow_s:.0%} of each step while it was slow)"
+            for name, each in worst_first
+        ]
+        return f"Straggler: {join_truncated(texts)}" if texts else ""
+
+    def observe(self, loads: list[Load], window_s: float, now: float) -> list[str]:
+        """Call at the end of each window, with all ranks' loads. Return a line for each new straggler."""
+        self._window_times.append(window_s)
+        by_name = {f"rank {load.rank} on {load.host}": load for load in loads}
+        found, lines = self._find(by_name), []
+        for name, (cost, windows) in found.items():
+            if name not in self._accounts:
+                lines.append(
+                    f"{name} is a straggler: the other ranks wait about {cost:.0%} of each step for it"
+                )
+            account = self._accounts.setdefault(name, _Account())
+            # A median follows a change after half its windows, both when a slowdown begins and when it ends.
+            # Only a rank that has been slow from the start is charged for the time before it was found.
+            is_from_start = len(self._window_times) <= windows + 1 < HORIZONS[-1]
+            slow_s = min(now - account.until, median(self._window_times) * (windows if is_from_start else 1))
+            account.lost_s += cost * slow_s
+            account.slow_s += slow_s
+            account.until = now
+        self._current = set(found)
+        return lines
+
+    def _find(self, loads: Mapping[str, Load]) -> dict[str, tuple[float, int]]:
+        """Return each straggler's cost, and the shortest horizon that proves it."""
+        found: dict[str, tuple[float, int]] = {}
+        candidates = set(loads)
+        for index in range(min((len(load.busy) for load in loads.values()), default=0)):
+            busy = {name: max(BUSY_SHARE_MIN, load.busy[index]) for name, load in loads.items()}
+            noise = NOISE_FACTOR / sqrt(max(1, min(load.samples[index] for load in loads.values())))
+            slow = find_stragglers(busy, 1.0, self._current)
+            candidates &= slow.keys()  # a long horizon still shows a rank that has recovered
+            for name in sorted(candidates):
+                if slow[name].cost >= noise:
+                    found.setdefault(name, (slow[name].cost, HORIZONS[index]))
+        return found

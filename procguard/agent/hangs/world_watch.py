@@ -1,0 +1,196 @@
+"""Runs the machines in ``deadlocks`` and ``stragglers`` for a job that saves snapshots and has no replicas.
+
+Each node samples its own workers, publishes a note, and runs the machines on the notes of all nodes. While
+the workers train, it does so once per window of ``stragglers``. While they stand still, it does so about once
+per second.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from procguard.agent.hangs import deadlocks, sampling, stragglers
+from procguard.agent.hangs.collector import PROBES_MAX, ExchangeFn
+from procguard.agent.hangs.deadlocks import Deadlock, DeadlockMachine, NodeSample
+from procguard.agent.hangs.detector import WorldStatus
+from procguard.agent.hangs.evidence import DECODED_BYTES_MAX, RankState
+from procguard.agent.hangs.investigator import Stall
+from procguard.agent.hangs.links import Endpoints, LinkProbe
+from procguard.agent.hangs.liveness import SharedDetector
+from procguard.agent.hangs.stragglers import Load, StragglerMachine, Windows
+from procguard.agent.spec import Worker
+from procguard.agent.workers.hook import WorkerHook
+from procguard.client.rendezvous.rounds import Round
+from procguard.system.decoding import resolved
+from procguard.system.threads import JobThread, map_concurrently
+from procguard.wire.messages import DATA_BYTES_MAX
+
+PERIOD_S_MAX = 3.0
+PERIOD_PER_QUIET_S = 0.02
+"""The longer the workers have been quiet, as in an evaluation, the less often they are sampled."""
+PERIOD_S_PER_NODE, WINDOW_S_PER_NODE = 0.02, 0.1
+"""Every node receives every note, so a large job exchanges them less often."""
+
+
+class Straggling(NamedTuple):
+    """``lines`` name the new stragglers, and ``summary`` has the cost of all of them so far."""
+
+    lines: list[str]
+    summary: str
+
+
+class _Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    round: int
+    node: int
+    loads: tuple[Load, ...] = ()
+    sample: NodeSample | None = None
+    endpoints: Endpoints = Endpoints()
+
+
+class _RoundWatch:
+    """The state of one round. All methods block."""
+
+    def __init__(
+        self,
+        hook: WorkerHook,
+        exchange_values: ExchangeFn | None,
+        round_: Round,
+        empty_states: Mapping[int, RankState],
+    ) -> None:
+        self.round, self.links = round_, LinkProbe()
+        self.world_size = sum(node.local_world_size for node in round_.nodes)
+        self._hook, self._empty_states = hook, empty_states
+        self._exchange_values = exchange_values if len(round_.nodes) > 1 else None
+        self._machine = DeadlockMachine(len(round_.nodes), self.world_size)
+        self._windows = {rank: Windows(each.rank, each.host) for rank, each in empty_states.items()}
+        self._window_step: int | None = None
+        self._window_began_at = time.monotonic()
+        self._notes: dict[int, _Note] = {}
+        self._serial, self._is_sampling = 0, False
+
+    def look_for_deadlock(self, pids: Mapping[int, int], step_s: float) -> Deadlock | None:
+        found = list(
+            map_concurrently(
+                lambda rank: sampling.sample(
+                    self._hook, rank, pids[rank], self._empty_states[rank], self.world_size
+                ),
+                list(pids),
+                PROBES_MAX,
+            )
+        )
+        connections = [each for _, own in found for each in own]
+        others = {node: note.endpoints for node, note in self._notes.items()}
+        unreachable = self.links.probe(self.links.describe(connections), others)
+        self._serial, self._is_sampling = self._serial + 1, True
+        sample = NodeSample(self._serial, tuple(each for each, _ in found), unreachable)
+        self._exchange(sample, self.links.describe(connections))  # the probe may have opened a port
+        samples = {node: note.sample for node, note in self._notes.items() if note.sample}
+        return self._machine.observe(samples, step_s, time.monotonic())
+
+    def withdraw_sample(self) -> None:
+        if self._is_sampling:
+            self._is_sampling = False
+            self._machine.observe({}, 0.0, time.monotonic())
+            self._exchange(None, Endpoints())
+            self.links.close()
+
+    def end_window(self, step: int) -> tuple[list[Load], float] | None:
+        """If a window is complete, return the loads of all ranks and the window's length."""
+        window_s = time.monotonic() - self._window_began_at
+        shortest_s = max(stragglers.WINDOW_S_MIN, WINDOW_S_PER_NODE * len(self.round.nodes))
+        is_first = self._window_step is None  # the first request makes the workers begin to sample
+        if step == self._window_step or (window_s < shortest_s and not is_first):
+            return None
+        self._window_step, self._window_began_at = step, time.monotonic()
+        for rank, windows in self._windows.items():
+            windows.add(*sampling.take_wait_counts(self._hook, rank))
+        if is_first:
+            return None
+        self._exchange(None, Endpoints())
+        loads = [load for note in self._notes.values() for load in note.loads]
+        return loads if len(loads) == self.world_size else [], window_s
+
+    def _exchange(self, sample: NodeSample | None, endpoints: Endpoints) -> None:
+        loads = tuple(each.load() for each in self._windows.values())
+        own = _Note(self.round.number, self.round.group_rank, loads, sample, endpoints)
+        self._notes = {}
+        if self._exchange_values is not None:
+            data = zlib.compress(msgspec.json.encode(own))
+            for value in self._exchange_values("world", data if len(data) <= DATA_BYTES_MAX else b"") or ():
+                with suppress(zlib.error, msgspec.DecodeError):  # it may come from another release
+                    text = zlib.decompressobj().decompress(value, DECODED_BYTES_MAX)
+                    if (note := msgspec.json.decode(text, type=resolved(_Note))).round == own.round:
+                        self._notes[note.node] = note
+        self._notes[own.node] = own
+
+
+class WorldWatch:
+    """Use it only from the agent's thread. It calls ``on_stall`` and ``on_straggling`` from its own."""
+
+    def __init__(
+        self,
+        hook: WorkerHook,
+        hangs: SharedDetector,
+        exchange_values: ExchangeFn | None,
+        on_stall: Callable[[Stall], None],
+        on_straggling: Callable[[Straggling], None],
+    ) -> None:
+        self._hook, self._hangs, self._exchange_values = hook, hangs, exchange_values
+        self._on_stall, self._on_straggling = on_stall, on_straggling
+        self._stragglers = StragglerMachine()
+        self._watch: _RoundWatch | None = None
+        self._thread = JobThread("procguard-world")
+        self._running: Future[None] | None = None
+        self._next_at = 0.0
+
+    def begin_round(self, round_: Round, workers: Sequence[Worker], host: str) -> None:
+        self._end_round()
+        empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
+        self._watch = _RoundWatch(self._hook, self._exchange_values, round_, empty_states)
+
+    def check(self, pids: Mapping[int, int]) -> None:
+        """Call this regularly while the round is active."""
+        watch, now = self._watch, time.monotonic()
+        is_busy = self._running is not None and not self._running.done()
+        if watch is None or watch.world_size < 2 or is_busy or now < self._next_at:
+            return
+        with self._hangs as detector:
+            status = detector.world_status()
+        period_s = max(PERIOD_PER_QUIET_S * status.quiet_s, PERIOD_S_PER_NODE * len(watch.round.nodes))
+        self._next_at = now + min(PERIOD_S_MAX, period_s)
+        self._running = self._thread.submit(partial(self._run, watch, pids, status))
+        self._running.add_done_callback(Future.result)  # logs any exception
+
+    def close(self) -> None:
+        self._end_round()
+        self._thread.close(0.0)
+
+    def _end_round(self) -> None:
+        if self._watch is not None:
+            self._thread.call(self._watch.links.close)
+
+    def _run(self, watch: _RoundWatch, pids: Mapping[int, int], status: WorldStatus) -> None:
+        if status.quiet_s >= deadlocks.quiet_limit_s(status.step_s):
+            if deadlock := watch.look_for_deadlock(pids, status.step_s):
+                self._report(watch.round, deadlock, status)
+            return
+        watch.withdraw_sample()
+        if status.step is not None and (window := watch.end_window(status.step)):
+            lines = self._stragglers.observe(*window, time.monotonic())
+            self._on_straggling(Straggling(lines, self._stragglers.summary))
+
+    def _report(self, round_: Round, deadlock: Deadlock, before: WorldStatus) -> None:
+        with self._hangs as detector:
+            quiet_s = detector.world_status().quiet_s
+            if quiet_s < before.quiet_s:  # the workers have continued during the exchange
+                return
+            why = detector.describe(quiet_s)
+        self._on_stall(Stall(round_, f"hung: {why}", deadlock.diagnosis, deadlock))

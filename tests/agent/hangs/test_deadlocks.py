@@ -1,0 +1,76 @@
+"""Certain deadlocks in real jobs, and the evidence about links. The rules have scenario files."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import closing, suppress
+
+import pytest
+
+from nemesis.hosts import host_name
+from nemesis.node_loss.job import lighthouse_host
+from procguard.agent.hangs.links import LinkProbe
+from procguard.system.network.connections import Connection, connections_of
+from tests.agent.hangs.standstill_job import StandstillJob
+
+
+def test_a_peer_that_does_not_read_leaves_data_in_flight_but_is_not_silent():
+    with (
+        socket.create_server(("127.0.0.7", 0)) as server,
+        socket.create_connection(server.getsockname()) as own,
+    ):
+        own.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                own.send(bytes(1 << 20))
+        (found,) = [each for each in connections_of(os.getpid()) if each.remote_address == "127.0.0.7"]
+        assert found.local_address == own.getsockname()[0] and found.unsent_bytes > 0
+        assert LinkProbe().describe([found]).silent == ()
+
+
+def test_a_link_is_down_only_if_both_a_connection_and_the_probe_fail():
+    with closing(LinkProbe()) as first, closing(LinkProbe()) as second:
+        lossy, silent = (first.describe([Connection("127.0.0.2", "127.0.0.3", 9, count)]) for count in (1, 5))
+        sockets = [Connection("127.0.0.3", "127.0.0.2", 0, 0)]
+        second.probe(second.describe(sockets), {0: lossy})
+        assert not second.describe(sockets).port
+        second.probe(second.describe(sockets), {0: silent})
+        nodes = {1: second.describe(sockets)}
+        assert first.probe(silent, nodes) == ()
+        second._listener.shutdown(socket.SHUT_RD)
+        assert (first.probe(lossy, nodes), first.probe(silent, nodes)) == ((), (1,))
+
+
+@pytest.mark.slow
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("act", "cause"),
+    [
+        ("mismatch", "mismatched collectives: rank 1"),
+        ("cycle", "called barrier #1 of group 1"),
+        ("cycle_of_receives", "waited for each other"),
+        ("stopped_rank", "has suspended rank 1"),
+    ],
+)
+def test_a_certain_deadlock_is_named_and_restarted_without_the_timeout(job, act, cause):
+    pytest.importorskip("torch")
+    (output,) = StandstillJob(job, act).finish()
+    assert cause in output.partition("Starting restart 1")[0] and "1 failure" in output, output
+
+
+@pytest.mark.chaos
+@pytest.mark.long
+def test_without_a_spare_all_nodes_name_a_broken_link_and_wait_for_it_after_one_restart(job):
+    pytest.importorskip("torch")
+    world = StandstillJob(job, "large_collective", nodes=3)
+    ends = [node for node in range(3) if host_name(node) != lighthouse_host(job.directory / "run")]
+    job.hosts.network.connect_pair(*ends, False)
+    job.write("go")
+    end = "|".join(map(host_name, ends))
+    for launcher in world.launchers:
+        launcher.expect(f"the link between ({end}) and ({end}) is down")
+        launcher.expect("Starting restart 1")
+    world.await_samples(cause="BROKEN_LINK")
+    job.hosts.network.connect_pair(*ends, True)
+    assert all("1 failure" in output for output in world.finish())
