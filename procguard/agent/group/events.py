@@ -16,6 +16,7 @@ from procguard.errors import ReplicaGroupLost
 from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import Line, counted, event_line, on_hosts, predicate
+from procguard.snapshots.server.messages import NAN_CAUSE
 from procguard.system.proc import process_name
 from procguard.wire.rendezvous_messages import CancelKind
 
@@ -85,6 +86,9 @@ class EventReporter:
 
     def canceled(self, event: RoundCanceled) -> None:
         """Report that another node has ended the attempt."""
+        if (start := event.why.find(NAN_CAUSE)) >= 0:  # the node that saw it first is no culprit
+            self._interrupt(Interrupted(event.why[start:], None, []))
+            return
         host, kind = self._hosts().get(event.node), event.kind
         why = event.why.replace(event.node, host) if host else event.why
         if not self._is_interrupted:

@@ -191,6 +191,7 @@ class GroupLoop:
             spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
         )
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
+        self._runner.snapshots.on_restart_request = lambda why: post(machine.RestartRequested(why))
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console
         )
@@ -419,6 +420,8 @@ class GroupLoop:
                 self._start(effect.round)
             case machine.StopWorkers():
                 self._stop(effect)
+            case machine.AnswerRestart():
+                self._runner.snapshots.answer_restart(effect.obstacle)
             case machine.KillWorkers():
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")

@@ -136,6 +136,13 @@ class WorkerHangs:
 
 
 @dataclass(frozen=True, slots=True)
+class RestartRequested:
+    """A worker's state is spoiled. It waits for ``AnswerRestart``, and can continue without a restart."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
 class FailureReported:
     """The result of ``ReportFailure``."""
 
@@ -181,6 +188,7 @@ Event = (
     | NotStarted
     | WorkerExited
     | WorkerHangs
+    | RestartRequested
     | FailureReported
     | WorkersStopped
     | RoundCanceled
@@ -218,6 +226,13 @@ class StopWorkers:
 
 
 @dataclass(frozen=True, slots=True)
+class AnswerRestart:
+    """Answer ``RestartRequested``. Without an ``obstacle``, the worker exits."""
+
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class KillWorkers:
     """Send SIGKILL to all workers immediately."""
 
@@ -233,7 +248,7 @@ class ReportFailure:
 
 @dataclass(frozen=True, slots=True)
 class ShowCancellation:
-    """Tell the console and the report that another node has ended the round."""
+    """Tell the console and the report why the round has ended, although no local worker has failed."""
 
     event: RoundCanceled
 
@@ -266,6 +281,7 @@ Effect = (
     Join
     | StartWorkers
     | StopWorkers
+    | AnswerRestart
     | KillWorkers
     | ReportFailure
     | ShowCancellation
@@ -344,6 +360,8 @@ class GroupMachine:
                     )
             case RoundCanceled():
                 yield from self._round_canceled(event)
+            case RestartRequested():
+                yield from self._restart_requested(event.why)
             case Signaled():
                 yield from self._signaled(event.number)
             case _:
@@ -462,6 +480,14 @@ class GroupMachine:
             yield StopWorkers(event.why, kind=event.kind)
 
     # --- failures ---
+
+    def _restart_requested(self, why: str) -> Iterator[Effect]:
+        is_training = self.phase is Phase.RUNNING and not self.observed.is_stop_requested
+        obstacle = self.restart_obstacle if is_training else ""
+        if is_training and not obstacle:
+            yield ShowCancellation(RoundCanceled(why, CancelKind.WORKER_FAILED))
+            yield from self._failed(why, CancelKind.WORKER_FAILED, may_restart=True)
+        yield AnswerRestart(obstacle)
 
     def _failed(
         self, text: str, kind: CancelKind, origin: FailureOrigin | None = None, *, may_restart: bool

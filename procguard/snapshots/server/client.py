@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
+from queue import SimpleQueue
 
 from procguard.env import DIRECTORY_REPORT, Variable
 from procguard.errors import ProtocolError
@@ -24,6 +25,7 @@ from procguard.system.threads import start_thread
 
 POLL_S = 0.05
 WARNING_CHARS_MAX = 1000
+NO_RESTART = "its launcher is gone or too old"
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +46,7 @@ class SnapshotClient:
             self._socket.close()
             raise ConnectionError(str(error)) from None
         self.node, self.has_mirrors = greeting.node, greeting.mirrors
+        self._can_restart, self._obstacles = greeting.restarts, SimpleQueue[str]()
 
     def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
@@ -62,6 +65,13 @@ class SnapshotClient:
     def request_save(self, is_wanted: bool) -> None:
         """Have the launcher write this node's newest snapshot to disk, or withdraw that request."""
         self._update(WorkerUpdate(save=is_wanted))
+
+    def request_restart(self, reason: str) -> str:
+        """Return why the launcher does not restart the workers, or an empty string. Call ``slots`` first."""
+        if not self._can_restart:
+            return NO_RESTART
+        self._update(WorkerUpdate(restart_for=reason))
+        return self._obstacles.get()
 
     def announce_earlier_steps(self, steps: int) -> None:
         """Tell the launcher by how much the steps that this worker reports exceed its snapshots' steps."""
@@ -108,6 +118,10 @@ class SnapshotClient:
                     continue
                 if update.restart:
                     on_restart()
+                if update.obstacle is not None:
+                    self._obstacles.put(update.obstacle)
+        self._can_restart = False
+        self._obstacles.put(NO_RESTART)
 
 
 def socket_path() -> str | None:

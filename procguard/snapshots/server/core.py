@@ -10,6 +10,7 @@ import logging
 import os
 import socket
 import threading
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from math import inf
@@ -41,12 +42,15 @@ class SnapshotServer:
         stop_requested: becomes True when a worker reports that it is exiting on request.
         warnings: the workers' latest warning on each topic. It is empty once they have withdrawn it.
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
+        on_restart_request: gets a worker's reason, on another thread. ``answer_restart`` must follow.
     """
 
     def __init__(self, shutdown_timeout_s: float = inf) -> None:
         self.stop_requested = False
         self.warnings: dict[str, str] = {}
         self.has_begun_resume = False
+        self.on_restart_request: Callable[[str], None] | None = None
+        self._requesters = deque[socket.socket]()
         self._store = SnapshotStore()
         self._worker_writes = WorkerWrites(shutdown_timeout_s)
         self._writer = SnapshotWriter(self._store, self._worker_writes)
@@ -108,6 +112,11 @@ class SnapshotServer:
             with suppress(OSError):
                 messages.send(connection, ServerUpdate(restart=True))
 
+    def answer_restart(self, obstacle: str) -> None:
+        """Answer the oldest request for a restart. Without an ``obstacle``, that worker exits."""
+        with suppress(OSError):
+            messages.send(self._requesters.popleft(), ServerUpdate(obstacle=obstacle))
+
     def before_leaving(self) -> None:
         """Call before the other nodes learn that this one leaves, so that they wait for its snapshot."""
         self._writer.begin_final_write()
@@ -156,7 +165,10 @@ class SnapshotServer:
     def _serve(self, connection: socket.socket) -> None:
         with connection, logging_bugs():
             try:
-                messages.send(connection, Greeting(channel.PROTOCOL, self._node, mirrors=True))
+                restarts = self.on_restart_request is not None
+                messages.send(
+                    connection, Greeting(channel.PROTOCOL, self._node, mirrors=True, restarts=restarts)
+                )
                 self._serve_request(connection, messages.receive(connection, Request))
             except ConnectionError:
                 pass  # the worker has exited, or has closed its client
@@ -194,6 +206,9 @@ class SnapshotServer:
             except ProtocolError as error:
                 _log.warning("Ignoring a worker's message to the snapshot server: %s", error)
                 continue
+            if update.restart_for is not None and self.on_restart_request is not None:
+                self._requesters.append(connection)
+                self.on_restart_request(update.restart_for)
             with logging_bugs():
                 self._apply(update, path)
 

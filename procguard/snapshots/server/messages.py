@@ -28,6 +28,8 @@ SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
 READY_SUFFIX = ".ready"
 """Names the file, next to the directory report, that the launcher creates once it has read the lease."""
 LOCAL_RANKS_MAX = 4096
+NAN_CAUSE = "the weights became NaN"
+"""Begins the reason with which a launcher ends the round. The other launchers then blame no host."""
 
 M = TypeVar("M", bound=Struct)
 
@@ -38,6 +40,8 @@ class Greeting(Struct, frozen=True):
     """A random ID, with which ranks find out whether they share a node."""
     mirrors: bool = False
     """Whether the server can mirror snapshots."""
+    restarts: bool = False
+    """Whether it answers ``WorkerUpdate.restart_for``."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
@@ -68,15 +72,19 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """From rank 0: the job has ended normally with the checkpoint of this step."""
     warning: tuple[str, str] | None = None
     """A topic, and a text for the launcher's last line and its report. An empty text withdraws the topic."""
+    restart_for: str | None = None
+    """The reason for which the job should go back to its newest snapshot. A ``ServerUpdate`` answers."""
     writing: bool = False
     """The worker's own write of a checkpoint has just made progress."""
     write_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     """How long the worker needs for its part of a checkpoint, as measured by the one that it has written."""
 
 
-class ServerUpdate(Struct, frozen=True):
+class ServerUpdate(Struct, frozen=True, omit_defaults=True):
     restart: bool = False
     """The next SIGTERM is for a restart, not a preemption."""
+    obstacle: str | None = None
+    """Why a requested restart is not allowed. If it is empty, the worker that asked exits."""
 
 
 def send(connection: socket.socket, message: Struct) -> None:

@@ -23,11 +23,14 @@ class JobConsole:
     def warn(self, topic: str, text: str) -> None:
         """Also put ``text`` in the launcher's last line and its report, in place of the last on ``topic``."""
         self.show(text)
-        self._send(topic, text)
+        if self._is_first:
+            self.update(topic, text)
+
+    def update(self, topic: str, text: str) -> None:
+        """Like ``warn``, but print nothing. Any single rank may call this."""
+        if self._link is not None:
+            self._link.announce_warning(topic, text)
 
     def withdraw(self, topic: str) -> None:
-        self._send(topic, "")
-
-    def _send(self, topic: str, text: str) -> None:
-        if self._is_first and self._link is not None:
-            self._link.announce_warning(topic, text)
+        if self._is_first:
+            self.update(topic, "")

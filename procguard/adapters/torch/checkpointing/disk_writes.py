@@ -49,6 +49,20 @@ class DiskWrites:
         if is_live:
             write.wait(STALL_S)
 
+    def write_now(self, step: int, content: Content) -> None:
+        """Write a checkpoint that no vote has decided on, and wait briefly for the other ranks."""
+
+        def work(write: Write) -> None:
+            write.write(*content())
+            write.await_others(OTHER_WRITER_TIMEOUT_S)
+
+        if self._write is not None:
+            self._write.wait(STALL_S)
+        if step != self._last_step:
+            write = Write(self._directory, step, self._keep)
+            write.start(work)
+            write.wait(STALL_S)
+
     def begin_extra(self, part: Part, read: ReadChunk) -> None:
         """Start a write that nothing waits for. Thread-safe."""
         Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))

@@ -77,14 +77,14 @@ class Protection:
         )
 
     def saved(self, state: CapturedState, *, is_copied: bool) -> None:
-        """Collective. ``is_copied`` is False if this rank lacked the memory."""
+        """Collective. ``is_copied`` is False if this rank has kept no copy."""
         step, self._pause_length = state.metadata.part.step, 0
         if state.obstacle:
             self._warn(f"its snapshots cannot be restored: {state.obstacle}")
             return
         if not self._is_checked and not self._check_first(state.metadata.part, is_copied):
             return
-        if not self._is_unrestorable:
+        if is_copied and not self._is_unrestorable:
             self.step = step
             if self._has_warned:
                 self._has_warned = False

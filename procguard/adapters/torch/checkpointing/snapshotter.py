@@ -87,6 +87,7 @@ class Snapshotter:
         files: the open files of the checkpoint that was loaded.
         reached_step: see ``Resumption``.
         just_saved: what the last ``step_ended`` has saved, if anything.
+        may_save: called with the step before it is saved. If it returns False, the snapshot is skipped.
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class Snapshotter:
 
         self.console = JobConsole(memory, ranks.rank)
         self.just_saved: Saved | None = None
+        self.may_save: Callable[[int], bool] = lambda step: True
         self._protection: Protection | None = None
         if check is not None:
             self._protection = Protection(
@@ -256,6 +258,7 @@ class Snapshotter:
         return agreed.wants_stop
 
     def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
+        may_save = self.may_save(step)
         try:
             state, snapshot = self._state.capture(step, self._voter.serial), None
         except CaptureFailed as failure:
@@ -266,6 +269,8 @@ class Snapshotter:
         if buffer is None:
             live = read_without_snapshot(state)
             self._writes.begin(step, lambda: live, is_live=True)
+        elif not may_save:
+            self._voter.record_failed_copy()
         elif (snapshot := self._copier.begin(state, buffer, mirror=decision.mirror)) is None:
             self._voter.record_lack_of_memory()
         elif decision.write_checkpoint:
@@ -287,6 +292,21 @@ class Snapshotter:
         with suppress(OSError):  # another thread may have closed the snapshot buffers
             if newest := self._pool.read_newest():
                 self._writes.begin_extra(newest.metadata.part, newest.read)
+
+    def write_newest(self) -> None:
+        """Write this rank's part of the newest snapshot, and wait for that. This is not a collective."""
+        self.wait()
+        if (newest := self._pool.newest) is not None:
+            self._writes.write_now(newest.step, newest.read)
+
+    def request_restart(self, reason: str) -> str:
+        """Have ``procguard-run`` restart all workers, or else return why it does not."""
+        if self._memory.link is None:
+            return "procguard-run has not started it"
+        self.wait()
+        if obstacle := self._memory.link.request_restart(reason):
+            return obstacle
+        os._exit(STOPPED)
 
     def set_blocked(self, is_blocked: bool) -> None:
         """While training is blocked, have ``procguard-run`` write the newest snapshot. Thread-safe."""

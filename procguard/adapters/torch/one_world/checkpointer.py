@@ -210,6 +210,8 @@ class Checkpointer:
     def close(self) -> None:
         """Write the final checkpoint, and return when it is on disk. Call on all ranks.
 
+        If the state has become impossible to read, this warns and writes the newest snapshot instead.
+
         Raises:
             CheckpointError: the checkpoint could not be written.
         """

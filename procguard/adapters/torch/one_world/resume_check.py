@@ -46,11 +46,11 @@ class ResumeCheck:
         ]
         findings.take_data_comparison()  # drops that of an earlier training
 
-    def resumed(self, resumed: Resumed) -> None:
-        """Call when the script is about to continue its training."""
+    def resumed(self, resumed: Resumed, *, was_faulty: bool = False) -> None:
+        """Call when the script is about to continue. With ``was_faulty``, the next step may differ."""
         part = resumed.reader.part
         is_own = (part.rank, part.ranks) == (self._ranks.rank, self._ranks.size)
-        first_attempt = decode(self._stored(resumed), part.snapshot) if is_own else None
+        first_attempt = decode(self._stored(resumed), part.snapshot) if is_own and not was_faulty else None
         self._resume = _Resume(part.step, part.ranks, first_attempt)
         if first_attempt is None and is_own:
             self._record(Saved(part.snapshot, resumed.slot, is_checkpoint=resumed.slot is None))

@@ -28,6 +28,7 @@ from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.one_world.nan.watch import NanWatch
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.adapters.torch.state.job import JobState
 from procguard.client.progress import pause_progress, report_progress, resuming, set_hang_timeout
@@ -106,6 +107,8 @@ class Session:
         )
         with resuming():
             self._snapshots.resume(self._read, self._load)
+        self._nan = NanWatch(self._snapshots, self._ranks, state, self.step)
+        self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
         self._check = ResumeCheck(self._snapshots, self._ranks, state.optimizers)
         self._signals.install(self._on_signal)
@@ -134,7 +137,7 @@ class Session:
 
     def finish_resume(self, *, has_replayed: bool = False) -> None:
         if self._resumed is not None:
-            self._check.resumed(self._resumed)
+            self._check.resumed(self._resumed, was_faulty=self._nan.rules.is_suspect(self.step + 1))
         self._resumed = None
         self._snapshots.files.close()
         self._state.finish_loading(has_replayed=has_replayed)
@@ -173,6 +176,7 @@ class Session:
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
+        self._nan.step_ended(max(self.step + 1, step))
         report_progress(self._earlier_steps + (step := max(self.step + 1, step)))
         self._settings.report()
         self._ctrl_c.step_ended()
@@ -243,6 +247,7 @@ class Session:
         self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
         if not has_failed:
             self._settings.report()
+            self._nan.may_save(self.step + is_updating)
         elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers
             warn_of_unfinished_step(self.step)
             has_failed = waits = False
@@ -260,6 +265,7 @@ class Session:
                     )
         finally:
             atexit.unregister(self._at_exit)
+            self._nan.close()
             self._updates.close()
             self._ctrl_c.close()
             self._timer.cancel()

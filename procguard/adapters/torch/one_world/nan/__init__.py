@@ -1,0 +1,1 @@
+"""Weights that become NaN: ``scan`` finds them, ``rules`` decides, and ``watch`` acts."""

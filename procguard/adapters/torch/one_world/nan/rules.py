@@ -1,0 +1,70 @@
+"""Decides what one rank does when its weights become NaN. Does no I/O.
+
+The job goes back once, which undoes a transient fault. A NaN that returns in the repeated steps is the
+script's own, so training continues as it would under torchrun.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+FILE = ".procguard-nan"
+"""Holds the latest ``Incident``, so that it outlasts the workers and their nodes."""
+
+
+class Incident(NamedTuple):
+    """The weights were finite after ``finite_step``, and NaN after ``step``."""
+
+    finite_step: int
+    step: int
+
+
+class GoBack(NamedTuple):
+    """Store the incident, and ask for a restart. If there is none, call ``NanRules.not_restarted``."""
+
+    incident: Incident
+
+
+class Continue(NamedTuple):
+    """Store the incident, write the newest snapshot to disk, and warn."""
+
+    incident: Incident
+    text: str
+
+
+class NanRules:
+    """``step`` is the one that training resumes from, and ``earlier`` the stored incident.
+
+    Attributes:
+        accepted: set while training continues with NaN weights.
+    """
+
+    def __init__(self, step: int, earlier: Incident | None, *, starts_with_nan: bool = False) -> None:
+        self._finite_step, self._earlier = step, earlier
+        self.accepted: Continue | None = None
+        if starts_with_nan and earlier is not None and earlier.step <= step:
+            self._accept(earlier, "before the step that the job has resumed from")
+
+    def is_suspect(self, step: int) -> bool:
+        """Return whether an earlier attempt's NaN may have begun in ``step``."""
+        return self._earlier is not None and self._earlier.finite_step < step <= self._earlier.step
+
+    def found_finite(self, step: int) -> None:
+        self._finite_step, self.accepted = step, None
+
+    def found_nan(self, step: int, *, has_saved_state: bool) -> GoBack | Continue | None:
+        if self.accepted is not None:
+            return None
+        incident = Incident(self._finite_step, step)
+        if self.is_suspect(step):
+            return self._accept(incident, "also when it was repeated, so the script or its data is the cause")
+        if not has_saved_state:
+            return self._accept(incident, "before the first snapshot")
+        return GoBack(incident)
+
+    def not_restarted(self, incident: Incident, obstacle: str) -> Continue:
+        return self._accept(incident, f"and the job cannot go back, because {obstacle}")
+
+    def _accept(self, incident: Incident, explanation: str) -> Continue:
+        self.accepted = Continue(incident, f"The weights became NaN at step {incident.step}, {explanation}.")
+        return self.accepted

@@ -1,0 +1,103 @@
+"""Finds trained parameters that were finite and are now NaN.
+
+Reading all of them waits for the device, so each step only samples a few. A NaN reaches almost all weights
+within one or two steps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+
+from procguard.adapters.torch.state.signatures import is_dense
+from procguard.arrays.dtensors import local
+
+SAMPLED_TENSORS, SAMPLED_ELEMENTS = 4, 64
+
+
+class Finding(NamedTuple):
+    has_nan: bool
+    has_new_infinity: bool
+
+
+class WeightScan:
+    """A parameter counts from the first time that all its values are finite, so a mask never does.
+
+    Attributes:
+        started_with_nan: whether a parameter was NaN when the scan was created.
+    """
+
+    def __init__(self, parameters: Callable[[], Iterable[torch.Tensor]]) -> None:
+        self._parameters = parameters
+        self._finite: set[int] = set()
+        self._infinite: set[int] = set()
+        self._sampled: list[torch.Tensor] = []
+        self._pending = deque[tuple[int, torch.Tensor, Any]]()
+        self.started_with_nan = any(map(_has_nan, self._non_finite()))
+
+    def read_all(self) -> Finding:
+        changed = [each for each in self._non_finite() if id(each) in self._finite]
+        known, self._infinite = self._infinite, set(map(id, changed))
+        return Finding(any(map(_has_nan, changed)), not self._infinite <= known)
+
+    def sample(self, step: int) -> None:
+        """Begin to read a few values, without waiting for the device."""
+        tensors = [_values(each) for each in self._sampled if is_dense(each)]
+        if not tensors or any(each.device != tensors[0].device for each in tensors):
+            return
+        has_nan, event = torch.cat([_first_row(each) for each in tensors]).isnan().any(), None
+        if has_nan.is_cuda:
+            stream = torch.cuda.current_stream(has_nan.device)
+            has_nan = has_nan.to("cpu", non_blocking=True)
+            event = stream.record_event()
+        self._pending.append((step, has_nan, event))
+
+    def sampled_nan(self) -> int | None:
+        """Return the first step with a NaN among the samples that have arrived since the last call."""
+        steps = []
+        while self._pending and (self._pending[0][2] is None or self._pending[0][2].query()):
+            step, has_nan, _ = self._pending.popleft()
+            steps += [step] if has_nan else []
+        return min(steps, default=None)
+
+    def _non_finite(self) -> list[torch.Tensor]:
+        by_device: dict[torch.device, list[torch.Tensor]] = {}
+        for each in filter(_is_readable, self._parameters()):
+            by_device.setdefault(local(each).device, []).append(each)
+        found = []
+        for device, tensors in by_device.items():
+            # A sum reads a tensor once and needs no memory, but it can overflow.
+            sums, finite = torch.stack([_values(each).sum() for each in tensors]).tolist(), []
+            for each, total in zip(tensors, sums, strict=True):
+                is_finite = math.isfinite(total) or bool(
+                    torch.stack(_values(each).aminmax()).isfinite().all()
+                )
+                (finite if is_finite else found).append(each)
+            self._finite.update(map(id, finite))
+            if finite and device.type in ("cpu", "cuda"):
+                self._sampled = finite[:: -math.ceil(len(finite) / SAMPLED_TENSORS)]
+        return found
+
+
+def _is_readable(tensor: torch.Tensor) -> bool:
+    is_float = tensor.is_complex() or (tensor.is_floating_point() and tensor.dtype.itemsize > 1)
+    return is_float and is_dense(tensor) and bool(local(tensor).numel())
+
+
+def _values(tensor: torch.Tensor) -> torch.Tensor:
+    data: torch.Tensor = local(tensor.detach())
+    return torch.view_as_real(data.resolve_conj()) if data.is_complex() else data
+
+
+def _first_row(values: torch.Tensor) -> torch.Tensor:
+    if values.ndim > 1 and values.numel():
+        values = values[(0,) * (values.ndim - 1)]
+    return values.reshape(-1)[:SAMPLED_ELEMENTS]
+
+
+def _has_nan(tensor: torch.Tensor) -> bool:
+    return bool(_values(tensor).max().isnan())

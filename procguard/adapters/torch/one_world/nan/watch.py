@@ -1,0 +1,116 @@
+"""Keeps NaN weights out of the snapshots, and has the job go back to the newest one.
+
+A rank that finds a NaN stops before it saves, as if it had crashed. So the check needs no collective, and it
+also works after the last step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+import torch
+
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.one_world.nan.rules import FILE, GoBack, Incident, NanRules
+from procguard.adapters.torch.one_world.nan.scan import WeightScan
+from procguard.adapters.torch.state.job import JobState
+from procguard.client.progress import pause_progress
+from procguard.snapshots.server.messages import NAN_CAUSE
+from procguard.system.decoding import resolved
+
+FILE_BYTES_MAX = 100
+
+
+class NanWatch:
+    """The constructor is a collective call, once the state of ``step`` is loaded."""
+
+    def __init__(self, snapshots: Snapshotter, ranks: RankGroup, state: JobState, step: int) -> None:
+        self._snapshots, self._state = snapshots, state
+        self._topic = f"NaN {snapshots.directory.path.name}"
+        self._has_saved_state = step > 0
+        self._scan = WeightScan(self._trained_parameters)
+        self._checked = step, True
+        stored = ranks.gather(None if ranks.rank else self._stored())[0]
+        earlier = None if stored is None else Incident(*stored)
+        self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan)
+        self._has_resumed_with_nan = self.rules.accepted is not None
+        if self._has_resumed_with_nan:
+            self._warn()
+        elif earlier is not None:
+            snapshots.console.withdraw(self._topic)
+
+    def step_ended(self, step: int) -> None:
+        self._has_saved_state |= self._snapshots.just_saved is not None
+        if self.rules.accepted is None:
+            self._scan.sample(step)
+            if (first := self._scan.sampled_nan()) is not None or self.rules.is_suspect(step):
+                self.may_save(step, first)
+
+    def may_save(self, step: int, first_nan: int | None = None) -> bool:
+        """Read all weights. Does not return if the job goes back.
+
+        Returns False once for a new infinity, which turns into NaN in the next step unless it is a mask.
+        """
+        if step == self._checked[0] or self._has_resumed_with_nan:
+            return self._checked[1]
+        finding = self._scan.read_all()
+        self._checked = step, finding.has_nan or not finding.has_new_infinity
+        if finding.has_nan:
+            self._found_nan(first_nan or self._scan.sampled_nan() or step)
+        elif not finding.has_new_infinity:
+            if self.rules.accepted is not None:  # the script has repaired its weights
+                self._snapshots.console.withdraw(self._topic)
+            self.rules.found_finite(step)
+        return self._checked[1]
+
+    def close(self) -> None:
+        """Call after the final checkpoint. Other ranks may have completed the finite one only since."""
+        if self.rules.accepted is not None:
+            self._snapshots.console.update(self._topic, self._warning())
+
+    def _found_nan(self, step: int) -> None:
+        snapshots = self._snapshots
+        has_saved_state = self._has_saved_state or snapshots.just_saved is not None
+        if (effect := self.rules.found_nan(step, has_saved_state=has_saved_state)) is None:
+            return
+        with suppress(OSError):  # --stalled-restarts then limits the attempts
+            snapshots.directory.storage.put(FILE, msgspec.json.encode(effect.incident))
+        if isinstance(effect, GoBack):
+            self.rules.not_restarted(
+                effect.incident, snapshots.request_restart(f"{NAN_CAUSE} at step {step}")
+            )
+        with pause_progress("checkpoint"):
+            snapshots.write_newest()
+        self._warn()
+
+    def _warn(self) -> None:
+        assert self.rules.accepted is not None
+        self._snapshots.console.show(f"{self.rules.accepted.text} Training continues.")
+        self._snapshots.console.update(self._topic, self._warning())
+
+    def _warning(self) -> str:
+        accepted, directory = self.rules.accepted, self._snapshots.directory
+        assert accepted is not None
+        try:
+            steps = [each for each in directory.steps() if each < accepted.incident.step]
+        except OSError:
+            return accepted.text
+        if not steps:
+            return f"{accepted.text} No checkpoint has finite weights."
+        return f"{accepted.text} The last finite checkpoint is {directory.dir_of(max(steps))}."
+
+    def _stored(self) -> Incident | None:
+        with suppress(OSError, msgspec.DecodeError):
+            content = self._snapshots.directory.storage.read(FILE, FILE_BYTES_MAX)
+            return msgspec.json.decode(content, type=resolved(Incident))
+        return None
+
+    def _trained_parameters(self) -> Iterable[torch.Tensor]:
+        state = self._state
+        optimizers = [each for each in state.optimizers if hasattr(each, "param_groups")]
+        optimized = [parameter for each in optimizers for parameter in parameters_of(each)]
+        return (each for each in optimized or state.model.model.parameters() if each.requires_grad)

@@ -1,0 +1,57 @@
+"""Three ranks on two nodes, with default settings."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+from procguard.cli.stored_report import stored_report
+from procguard.snapshots.directory import CheckpointDirectory
+from tests.harness.job import TORCHRUN
+from tests.harness.ports import master_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+SCRIPT = Path(__file__).with_name("script.py")
+
+
+def launch(job, *arguments):
+    options = (
+        "--nnodes=2",
+        "--checkpoint-dir=run",
+        "--master-addr=127.0.0.1",
+        f"--master-port={master_port()}",
+    )
+    nodes = [
+        job.launch(
+            SCRIPT, *options, f"--node-rank={node}", f"--nproc-per-node={2 - node}", arguments=arguments
+        )
+        for node in range(2)
+    ]
+    first, second = (each.finish() for each in nodes)
+    print(first, second)
+    return first
+
+
+@pytest.mark.parametrize("step", [3, 20])
+def test_a_transient_nan_ends_with_the_weights_of_a_fault_free_run(job, step):
+    output = launch(job, "once", step)
+    job.launch(
+        SCRIPT, "--standalone", "--nproc-per-node=3", arguments=("never", 0), launcher=TORCHRUN
+    ).finish()
+    assert len({(job.directory / name).read_text() for name in ("never-0", "once-0", "once-2")}) == 1
+    assert f"the weights became NaN at step {step}" in output and "differ" not in output
+    assert "1 failure" in output.splitlines()[-1] and "NaN" not in output.splitlines()[-1]
+
+
+def test_a_nan_that_returns_is_named_with_the_last_finite_checkpoint(job):
+    last_line = launch(job, "always", 10).splitlines()[-1]
+    assert "Finished at step 20" in last_line and "1 failure" in last_line
+    for text in last_line, stored_report(str(job.directory / "run"), as_json=False, as_html=False):
+        found = re.search(
+            r"NaN at step 10, also when .* finite checkpoint is \S+step-(\d+)", " ".join(text.split())
+        )
+        assert not CheckpointDirectory(job.directory / "run").merits(int(found[1])).non_finite

@@ -1,0 +1,82 @@
+"""One rank, whose launcher is a snapshot server in the test's process."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch import Checkpointer
+from procguard.snapshots.directory import CheckpointDirectory
+from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
+from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def launcher(request, monkeypatch):
+    def exit_worker(code):
+        raise Crash
+
+    def answer(reason):
+        running.reasons.append(reason)
+        running.answer_restart(running.obstacle)
+
+    running = request.getfixturevalue("server")
+    running.reasons, running.obstacle, running.on_restart_request = [], "", answer
+    monkeypatch.setattr(os, "_exit", exit_worker)
+    return running
+
+
+def train(directory, faults, snapshot_every=1):
+    """``faults`` has a value for one element of the gradient, by step. Also returns the resumed step."""
+    torch.manual_seed(0)
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with suppress(Crash), Checkpointer(directory, model, optimizer, snapshot_every=snapshot_every) as saver:
+        first = saver.step
+        for step in range(first + 1, 13):
+            optimizer.zero_grad()
+            model(torch.randn(2, 4)).softmax(1)[:, 0].sum().backward()
+            model.weight.grad[3, 3] += faults.get(step, 0)
+            optimizer.step()
+            saver.end_step()
+    return first, model.weight.tolist()
+
+
+@pytest.mark.parametrize("value", [torch.nan, -torch.inf])
+@pytest.mark.parametrize(("every", "resumed"), [(1, 7), (4, 4), (5, 5)])
+def test_no_snapshot_holds_a_single_wrong_element(tmp_path, launcher, caplog, value, every, resumed):
+    train(tmp_path / "run", {8: value}, every)
+    assert train(tmp_path / "run", {}, every) == (resumed, train(tmp_path / "healthy", {})[1])
+    assert len(launcher.reasons) == 1 and "differ" not in caplog.text
+
+
+def test_a_nan_at_a_later_step_is_another_fault(tmp_path, launcher):
+    for step in (5, 7, 12):
+        train(tmp_path, {step: torch.nan}, 100)
+    assert len(launcher.reasons) == 3
+
+
+def test_a_nan_that_returns_is_reported_also_by_a_later_launch(tmp_path, launcher):
+    for _ in range(2):
+        train(tmp_path, {6: torch.nan}, 4)
+    assert len(launcher.reasons) == 1 and CheckpointDirectory(tmp_path).steps() == [12, 4]
+    until(lambda: "at step 6, also when it was repeated" in str(launcher.warnings))
+    train(tmp_path, {})
+    until(lambda: "at step 6, before the step" in str(launcher.warnings))
+    assert "step-000000004" in str(launcher.warnings)
+
+
+def test_training_continues_if_no_restart_is_allowed(tmp_path, launcher, caplog):
+    launcher.obstacle = "no restart is left"
+    train(tmp_path, {6: torch.nan})
+    assert "at step 6, and the job cannot go back, because no restart is left" in caplog.text
+    assert CheckpointDirectory(tmp_path).steps() == [12, 5]
