@@ -14,7 +14,17 @@ import socket
 import sys
 from typing import Any
 
-JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+JOB_WIDE_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGXCPU,
+    signal.SIGPWR,
+    signal.SIGALRM,
+)
 """Signals that a scheduler sends to every process of a job. Copied from ``procguard.system.signals``."""
 
 

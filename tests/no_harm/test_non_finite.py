@@ -40,6 +40,7 @@ def train(habit, directory=None):
         if saver:
             saver.end_step()
     if saver:
+        saver.wait()
         assert saver.status().snapshot_step == 10
         saver.close()
     return model.weight.tolist()

@@ -20,6 +20,7 @@ from procguard.agent.plan import JobPlan
 from procguard.agent.workers.launch_directory import launch_directory
 from procguard.errors import ChildFailedError, ProcGuardError, SignalException, UsageError
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
+from procguard.process.stop_signals import treat_preemption_as_sigterm
 from procguard.report.console.launch import LaunchConsole
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
@@ -32,10 +33,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status, stand_in = DONE, None
-    # A scheduler may send SIGUSR1 to announce preemption. Treat it like SIGTERM, so that this process shuts
-    # down gracefully and has time to write the workers' in-memory checkpoints to disk.
-    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
+    treat_preemption_as_sigterm()  # the default action would lose the workers' snapshots
     console = LaunchConsole(is_command=True)
     level = "WARNING"
     try:

@@ -12,12 +12,14 @@ from procguard.agent.plan import UNLIMITED_RESTARTS
 from procguard.agent.spec import Diagnosis, ProcessFailure
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, root_cause
+from procguard.client.rendezvous.rounds import Round
 from procguard.errors import ReplicaGroupLost
 from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import Line, counted, event_line, on_hosts, predicate
 from procguard.snapshots.server.messages import NAN_CAUSE
 from procguard.system.proc import process_name
+from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.rendezvous_messages import CancelKind
 
 
@@ -37,6 +39,7 @@ class EventReporter:
         """The attempt's interruption, unless nodes may have left on request."""
         self._cancellation: RoundCanceled | None = None
         self._has_cause = self._has_lost_node = False
+        self._last_action = 0
 
     def poll(self) -> None:
         for fields in self._hook.take_errors():
@@ -46,6 +49,15 @@ class EventReporter:
         with self._hangs as detector:
             step, idle_s = None if self._is_interrupted else detector.last_step, detector.idle_s
         self._console.add(None if step is None else Stepped(step, idle_s))
+
+    def joined(self, round_: Round) -> None:
+        """Report what was done about faulty and drained nodes, even if the workers do not start again."""
+        for name in round_.excluded:
+            self._unreported.pop(name, None)
+        if texts := [text for number, text in round_.actions if number > self._last_action]:
+            self._last_action = round_.actions[-1][0]
+            log_lines(event_line(None, text) for text in texts)
+            self._console.set_warning("nodes", ". ".join(text for _, text in round_.actions))
 
     def starting(self) -> None:
         round_ = self._state.round
@@ -119,7 +131,7 @@ class EventReporter:
         first = root_cause(failures)
         what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
-        was_terminated = first.exitcode == -SIGTERM and not first.ended_by_agent
+        was_terminated = -first.exitcode in (SIGTERM, *PREEMPTION_SIGNALS) and not first.ended_by_agent
         self._interrupt(
             Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
         )

@@ -13,6 +13,7 @@ import time
 from dataclasses import replace
 from math import inf
 from queue import Empty, Queue
+from signal import SIGINT
 from uuid import uuid4
 
 from procguard.agent.checks.hardware import Hardware
@@ -137,6 +138,7 @@ class GroupLoop:
             ProcGuardError: The rendezvous failed.
         """
         with contextlib.ExitStack() as stack:
+            outermost = stack.enter_context(contextlib.ExitStack())
             record = self._open(stack)
             with stop_signals(self._on_signal, self._stop_signals | self._forwarded_signals):
                 self._link.receive_signals(self._on_signal)
@@ -155,6 +157,8 @@ class GroupLoop:
                     self._exchange_state()
                     self._handle(event)
                 self._finish(self._outcome)
+            # A scheduler's next signal must not interrupt the write of the last snapshot.
+            outermost.enter_context(stop_signals(lambda number: None, self._stop_signals - {SIGINT}))
             return self._result(self._outcome)
 
     # --- setup and shutdown ---
@@ -220,6 +224,7 @@ class GroupLoop:
         self._calls = RendezvousCalls(
             rendezvous, self._readiness, self._inbox.put, self._events, self._node_checks()
         )
+        self._calls.allow_exclusion(self._monitor.investigator.failure_origin, self._hand_over)
         self._step(event)
 
     def _node_checks(self) -> NodeChecks | None:
@@ -290,6 +295,11 @@ class GroupLoop:
         self._runner.snapshots.save(own if self._state.was_spare else ())
         return inf
 
+    def _hand_over(self) -> None:
+        """Runs on the rendezvous thread, before a round forms without this node."""
+        self._save_at = inf  # the job is not waiting, and the new workers write the other parts
+        self._runner.snapshots.hand_over()
+
     def _save_mirrors(self, event: machine.RoundCanceled) -> None:
         """Do not wait for the restart, because the lost node's state has only one copy left."""
         if event.kind is CancelKind.NODE_LOST and self._runner.snapshots.mirrored_step is not None:
@@ -329,6 +339,7 @@ class GroupLoop:
             case Stall() if self._machine.phase is Phase.RUNNING:
                 self._handle(self._monitor.on_stall(event))
             case machine.Joined():
+                self._monitor.reporter.joined(event.round)
                 self._step(machine.Joined(event.round, self._reset_hang_detection(event.round)))
             case machine.WorkersStopped():
                 self._monitor.record_exits()
@@ -354,12 +365,16 @@ class GroupLoop:
         snapshots = self._runner.snapshots
         with self._hangs as detector:
             has_stepped, steps = detector.last_step is not None, detector.steps
+        is_stop_requested, drain = self._is_stop_requested, None
+        if self._machine.phase is Phase.RUNNING:
+            drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
         self._machine.observed = machine.Observed(
             has_stepped,
             steps.stalled_count_after_failure,
             steps.high_water_mark,
             has_snapshot=not self._machine.needs_snapshot or snapshots.has_saved(has_stepped=has_stepped),
-            is_stop_requested=self._is_stop_requested,
+            is_stop_requested=is_stop_requested,
+            drain=drain,
             has_job_ended=self._link.has_job_ended,
         )
         with self._hangs as detector:
@@ -414,6 +429,7 @@ class GroupLoop:
             case machine.Join():
                 self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
                 self._save_at = time.monotonic() + SAVE_DELAY_S
+                self._runner.snapshots.stop_requested = False  # it was a drain
                 self._monitor.hook.end_round()
                 self._calls.join()
             case machine.StartWorkers():

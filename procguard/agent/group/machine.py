@@ -22,9 +22,11 @@ from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
 from procguard.process.exits import Exit, ExitKind
+from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _KINDS_BY_SIGNAL = {"SIGKILL": CancelKind.WORKER_KILLED, "SIGTERM": CancelKind.WORKER_TERMINATED}
+_KINDS_BY_SIGNAL |= {each.name: CancelKind.WORKER_TERMINATED for each in PREEMPTION_SIGNALS}
 
 
 class Phase(Enum):
@@ -72,6 +74,8 @@ class Observed(NamedTuple):
     is_stop_requested: bool = False
     """Whether the workers have announced that they are exiting on request."""
     has_job_ended: bool = False
+    drain: RoundCanceled | None = None
+    """Set if an operator drains a node. Workers that exit on request are then restarted."""
 
 
 # --- events ---
@@ -216,13 +220,15 @@ class StartWorkers:
 class StopWorkers:
     """Terminate the remaining workers, and respond with ``WorkersStopped``.
 
-    ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows.
+    ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows. With ``awaits_step``,
+    the workers get the time to complete and save their step, although a restart follows.
     """
 
     reason: str
     signal: int | None = None
     is_final: bool = False
     kind: CancelKind = CancelKind.OTHER
+    awaits_step: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,6 +343,9 @@ class GroupMachine:
         if self.phase is Phase.ENDED:
             return ()
         ends_round = self.phase is Phase.RUNNING and isinstance(event, (WorkerExited, RoundCanceled))
+        if ends_round and (drain := self.observed.drain):
+            self.phase = Phase.STOPPING
+            return ShowCancellation(drain), StopWorkers(drain.why, awaits_step=True)
         if ends_round and self.observed.is_stop_requested:
             return tuple(self._shut_down(int(SIGTERM)))
         return tuple(self._step(event))

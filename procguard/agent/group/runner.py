@@ -26,6 +26,9 @@ from procguard.snapshots.keeper import SnapshotKeeper
 
 _log = logging.getLogger(__name__)
 
+DRAIN_TIMEOUT_S = 300.0
+"""The least time that workers get to complete and save their step, when a node is drained."""
+
 
 class WorkerRunner:
     """Runs the agent's worker processes.
@@ -138,10 +141,13 @@ class WorkerRunner:
         timeout_s = self._plan.restart_timeout
         if stop.is_final or timeout_s is None:
             timeout_s = self._plan.shutdown_timeout
+        if stop.awaits_step:
+            timeout_s = max(self._plan.shutdown_timeout, DRAIN_TIMEOUT_S)
         self._stop, now = stop, time.monotonic()
         if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
             self._kill_at = now + timeout_s
-        self.snapshots.before_workers_stop(is_final=stop.is_final)
+        if not stop.awaits_step:
+            self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
 
     def describe_pending_stop(self) -> str:

@@ -15,12 +15,14 @@ import msgspec
 
 from procguard.agent.hangs import evidence, probe
 from procguard.agent.hangs.evidence import BrokenLinks, NodeReport, RankState, printable
+from procguard.agent.hangs.origin import find_origin
 from procguard.agent.hangs.root_cause import diagnose
 from procguard.agent.hangs.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 from procguard.system.text import abridge
+from procguard.wire.rendezvous_messages import FailureOrigin
 
 OTHER_NODES_TIMEOUT_S = 8.0
 """How long a diagnosis waits for the other nodes' rank states. Restarts do not wait for a diagnosis."""
@@ -155,6 +157,11 @@ class Collector:
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found
         )
+
+    def failure_origin(self) -> FailureOrigin | None:
+        """Does not wait for other nodes, because the last one to stop its workers sees all final states."""
+        states = [state for note in self._exchange() or () if note.is_final for state in note.ranks]
+        return find_origin(self.round, states or [*self._states.values()], is_stalled=self._stopped_for_hang)
 
     def _was_waiting(self, local_rank: int) -> bool:
         state = self._states.get(local_rank)

@@ -24,7 +24,7 @@ from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 from procguard.system.logs import once_per_console
 from procguard.system.threads import JobThread
-from procguard.wire.rendezvous_messages import CancelKind
+from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -136,6 +136,10 @@ class Investigator:
         if self._had_culprit:
             return False
         return not collector.diagnose(should_stop_waiting=lambda: self._is_closed).culprits
+
+    def failure_origin(self) -> FailureOrigin | None:
+        """Return where the last round's failure began, if that is known yet. Thread-safe between rounds."""
+        return self._collector.failure_origin() if self._collector and self._has_failed else None
 
     def conclude(self, *, wait: bool) -> Diagnosis:
         """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""

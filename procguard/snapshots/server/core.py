@@ -122,6 +122,10 @@ class SnapshotServer:
         self._writer.begin_final_write()
         self._writer.await_announcement()
 
+    def hand_over(self) -> None:
+        """Call before the job continues without this node, which keeps running. See ``SnapshotWriter``."""
+        self._writer.hand_over()
+
     def save(self, lost: Collection[int] = ()) -> None:
         """Start writing the newest snapshot, because training cannot continue. See ``SnapshotWriter``."""
         self._writer.save(lost)

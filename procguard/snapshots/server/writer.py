@@ -38,7 +38,7 @@ class _Canceled(CheckpointError):
 
 
 class SnapshotWriter:
-    """Saves the newest snapshot in three cases: ``save``, ``save_and_release`` and ``begin_final_write``.
+    """Saves the newest snapshot on ``save``, ``hand_over``, ``save_and_release`` and ``begin_final_write``.
 
     Attributes:
         relaunch_step: after ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved.
@@ -90,6 +90,13 @@ class SnapshotWriter:
         with self._lock:
             self._start(self._save_and_release, path)
 
+    def hand_over(self) -> None:
+        """Write this node's parts, which the next workers complete. Blocks until they would wait for them."""
+        with self._lock:
+            self._start(self._hand_over)
+            thread = self._threads[-1]
+        thread.join(ANNOUNCE_TIMEOUT_S)  # the marker covers a longer write
+
     def record_finish(self, path: Location, step: int) -> None:
         """Have the final write make the checkpoint of ``step`` readable by ``dcp.load``."""
         self._finished_steps[path] = step
@@ -108,6 +115,16 @@ class SnapshotWriter:
         with self._lock:
             if self._cancel_event is canceled:
                 self._cancel_event = None
+
+    def _hand_over(self) -> None:
+        for directory in self._directories():
+            with closing(Handover(directory)) as handover, _reporting_errors(directory):
+                if snapshots := self._unsaved(directory):
+                    check_owner(directory.path, snapshots[0].metadata.job)
+                    handover.announce(snapshots[0])
+                for snapshot in snapshots:  # another node may not have reached the newest step
+                    if not directory.has_step_or_later(snapshot.step):
+                        snapshot.write(directory, handover.record_progress)
 
     def _save_and_release(self, path: Location) -> None:
         directory = CheckpointDirectory(path)
