@@ -62,6 +62,7 @@ PURE = {
     "agent.node.machine",
     "agent.workers.safe_packages",
     "agent.workers.preload_plan",
+    "agent.workers.warm_policy",
     "agent.discovery.endpoints",
     "agent.workers.environment",
     "agent.spec",

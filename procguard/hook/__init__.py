@@ -9,7 +9,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
-  that has already imported the script's packages.
+  that has already imported the script's packages. ``patches`` and ``trial`` find what that would change.
 """
 
 from __future__ import annotations

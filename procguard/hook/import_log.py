@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from typing import Any
 
 from .locations import is_installed
+from .patches import defining_module, foreign_code
 
+STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 STARTUP_MODULES = ("sitecustomize", "usercustomize")
 """Modules that each worker imports itself, after it is forked from the standby process."""
 GENERATED_MODULE_PREFIX = "_remote_module_"
@@ -23,6 +26,8 @@ SEEDED_KEY = "=random.seed"
 If a module is imported after that point and draws random numbers, it affects the script's results. The
 standby must not preload such a module.
 """
+PROCESS_STATE_MARKER, FINDER_MARKER = "=process", "=finder "
+PROCESS_STATE_CHANGE = "the script has replaced a standard stream or set its CPU affinity"
 FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""
 
@@ -39,20 +44,35 @@ class ImportLog:
         self._environment_diffs: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
         """Maps each module, in import order, to an index into ``_environment_diffs``."""
+        self._preloaded = set(sys.modules)
+        self._process_state = _process_state()
+        self._finders = {id(each): each for each in sys.meta_path}
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
         if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
             self._last_environment, self._path = self._raw_environment().copy(), sys.path[:]
-            current = {os.fsdecode(key): os.fsdecode(value) for key, value in self._last_environment.items()}
+            current = _decoded(self._last_environment)
             path = "\0".join(each for each in self._path if isinstance(each, str))
             self._environment_diffs.append({**environment_diff(self._initial, current), SYS_PATH_KEY: path})
             if self._is_seeded:
                 self._environment_diffs[-1][SEEDED_KEY] = "1"
+        self._mark_changes()
         # Code can check whether a module exists long before importing it. The actual import is the last
         # lookup, so every lookup moves the module to the end of the log.
         self._names.pop(name, None)
         self._names[name] = len(self._environment_diffs) - 1
+
+    def _mark_changes(self) -> None:
+        """Put a marker into the log where the script has changed something that imports depend on."""
+        if (state := _process_state()) != self._process_state and not _is_importing_package():
+            self._process_state = state
+            self._names.setdefault(PROCESS_STATE_MARKER, 0)
+        for finder in sys.meta_path:
+            if id(finder) not in self._finders:
+                self._finders[id(finder)] = finder
+                source = defining_module(finder) or defining_module(type(finder))
+                self._names.setdefault(f"{FINDER_MARKER}{source}", 0)
 
     @property
     def count(self) -> int:
@@ -60,19 +80,33 @@ class ImportLog:
         return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
-        modules, own = [], set()
+        modules, own, positions = [], self._stubs(), {}
         for name, index in self._names.copy().items():
             file = file_of(name)
             if file and is_installed(file) and name not in STARTUP_MODULES:
                 modules.append([name, file, index])
             elif is_user_code(name):
                 own.add(name)
+            positions[name] = len(modules)
+        barrier = positions.get(PROCESS_STATE_MARKER)
         command = getattr(sys, "orig_argv", [])
         return {
             "modules": modules,
             "changes": self._environment_diffs[:],
             "own": sorted(own),
             "command": command,
+            "final": environment_diff(self._initial, _decoded(self._raw_environment().copy())),
+            "patches": _patches(positions),
+            "barriers": [] if barrier is None else [[PROCESS_STATE_CHANGE, barrier]],
+        }
+
+    def _stubs(self) -> set[str]:
+        """Return the packages that the script may have blocked or replaced in ``sys.modules``."""
+        return {
+            name
+            for name, module in sys.modules.copy().items()
+            if module is None
+            or not ("." in name or name in self._names or name in self._preloaded or file_of(name))
         }
 
     def _detect_seed(self) -> bool:
@@ -91,6 +125,34 @@ class ImportLog:
     def _raw_environment() -> dict[bytes, bytes]:
         """Return the undecoded environment, which is cheap enough to compare on every import."""
         return getattr(os.environ, "_data", {})
+
+
+def _decoded(environment: dict[bytes, bytes]) -> dict[str, str]:
+    return {os.fsdecode(key): os.fsdecode(value) for key, value in environment.items()}
+
+
+def _process_state() -> object:
+    affinity = None
+    with suppress(AttributeError, OSError):  # optional in Python, and a sandbox may block it
+        affinity = os.sched_getaffinity(os.getpid())  # noqa: TID251
+    return id(sys.stdout), id(sys.stderr), affinity
+
+
+def _patches(positions: dict[str, int]) -> list[list[Any]]:
+    """List the modules that hold another package's code, which is no older than either module."""
+    found = [
+        (module, source, max(positions.get(module, 0), positions.get(source, 0)))
+        for module, source in foreign_code()
+        if not is_user_code(module) and (file_of(module) or module in STANDARD_LIBRARY)
+    ]
+    for name, position in positions.items():
+        if name.startswith(FINDER_MARKER):
+            found.append(("sys.meta_path", name[len(FINDER_MARKER) :], position))
+    return [
+        [module, file_of(module), source, file_of(source), position]
+        for module, source, position in found
+        if source == "__main__" or (file_of(source) and source.partition(".")[0] not in STANDARD_LIBRARY)
+    ]
 
 
 def _is_importing_package() -> bool:

@@ -6,6 +6,7 @@ is marked as unsafe if its import does any of the following:
 
 - Reads an environment variable that differs between workers.
 - Initializes CUDA.
+- Keeps the process ID in a global variable.
 - Leaves behind a thread, an open file or a temporary file.
 - Changes other process state (see ``side_effects``).
 - Imports user code, a package outside the allowlist, or an unsafe module.
@@ -18,14 +19,16 @@ from __future__ import annotations
 import builtins
 import importlib
 import importlib.util
+import io
 import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import wraps
 from itertools import takewhile
 from typing import Any
 
-from .import_log import SEEDED_KEY, SYS_PATH_KEY, environment_diff, file_of, is_user_code
+from .import_log import SEEDED_KEY, STANDARD_LIBRARY, SYS_PATH_KEY, environment_diff, file_of, is_user_code
 from .locations import unlisted_package
 from .side_effects import SideEffects, find_module_files
 
@@ -34,7 +37,20 @@ CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable set, ``torch.cuda.is_available()`` does not initialize the CUDA driver."""
 JIT_INSTANTIATOR = "torch.distributed.nn.jit.instantiator"
 """In older torch versions, importing this module creates a temporary directory, which is safe to share."""
-STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
+NATIVE_PREFIXES = (
+    "OMP_",
+    "GOMP_",
+    "KMP_",
+    "MKL_",
+    "OPENBLAS_",
+    "ATEN_",
+    "TORCH_CPP_",
+    "PYTORCH_CUDA_",
+    "PYTORCH_ALLOC_",
+)
+NATIVE_READERS = ("torch", "numpy")
+"""The C code of these packages reads environment variables with ``NATIVE_PREFIXES`` when it is loaded."""
+VIRTUAL_FILES = ("/proc/", "/sys/", "/dev/")
 
 
 class Preloader:
@@ -44,14 +60,18 @@ class Preloader:
         """Environment variables set by the imported modules. Workers must inherit them."""
         self.readers: dict[str, list[str]] = {}
         """Maps each environment variable to the modules that read it at import time."""
+        self.values: dict[str, set[str | None]] = {}
+        """The values that those environment variables had."""
         self.versions: dict[str, tuple[int, int] | None] = {}
-        """The modification time and size of each imported file."""
+        """The modification time and size of each file that was imported, or read by an import."""
         self.generators: list[Any] = []
         """``random.Random`` objects created without an explicit seed. Each worker must reseed them."""
         self.directories: list[str] = []
         """Temporary directories that each new worker recreates, because an exiting worker may delete them."""
         self._temporary: dict[str, str] = {}
         """Maps all other temporary files and directories to the modules that created them."""
+        self._opened: set[str] = set()
+        self._pid_readers: set[str] = set()
         self._packages: list[str] = []
         self._searched_paths: set[str] = set()
         self._searched_names: set[str] = set()
@@ -83,11 +103,14 @@ class Preloader:
             for name in self.readers.get(key, ()):
                 self._unsafe.setdefault(name, f"{name} reads {key} at import")
         self._check_resources()
+        for name in self._pid_readers & sys.modules.keys():
+            if any(type(each) is int and each == os.getpid() for each in vars(sys.modules[name]).values()):
+                self._unsafe.setdefault(name, f"{name} stores the process ID at import")
         for path, name in self._temporary.items():
             if os.path.lexists(path):
                 self._unsafe.setdefault(name, f"{name} creates a temporary file or directory at import")
         self._module_files = self._scan_module_files()
-        for file in set(map(file_of, list(sys.modules))) - {""} - self.versions.keys():
+        for file in {*map(file_of, list(sys.modules)), *self._opened} - {""} - self.versions.keys():
             self.versions[file] = version_of(file)
         return self._propagate_unsafe()
 
@@ -186,6 +209,9 @@ class Preloader:
             self._patch(builtins, "__import__", self._import_statement)
             self._patch(type(os.environ), "__getitem__", self._read_variable)
             self._patch(type(os.environ), "keys", self._list_variables)
+            self._patch(builtins, "open", self._open)
+            self._patch(io, "open", self._open)
+            self._patch(os, "getpid", self._getpid)
             self._patch(random.Random, "seed", self._seed)
             self._patch(random, "seed", self._seed_globally)
             self._patch(random, "setstate", self._seed_globally)
@@ -203,11 +229,15 @@ class Preloader:
         def patched(*args: Any, **kwargs: Any) -> Any:
             return observer(original, *args, **kwargs) if self._is_observing else original(*args, **kwargs)
 
+        # A built-in function does not become a method if a class stores it.
+        is_builtin = isinstance(original, type(len))
+        replacement = staticmethod(wraps(original)(patched)) if is_builtin else patched
+
         def restore() -> None:
-            if getattr(owner, name) is patched:
+            if getattr(owner, name) is replacement:
                 setattr(owner, name, original)
 
-        setattr(owner, name, patched)
+        setattr(owner, name, replacement)
         self._patches.callback(restore)
 
     def _find_and_load(self, original: Any, name: str, *args: Any) -> Any:
@@ -222,6 +252,9 @@ class Preloader:
         if is_entry:
             self._check_side_effects()
         self._stack.append(name)
+        for key in os.environ if name in NATIVE_READERS else ():
+            if key.startswith(NATIVE_PREFIXES):
+                os.environ.get(key)  # records the read
         try:
             return original(name, *args)
         finally:
@@ -272,7 +305,20 @@ class Preloader:
         )
         if self._stack and not is_copy and isinstance(key, (str, bytes)):
             self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
+            value = environ._data.get(os.fsencode(key))
+            self.values.setdefault(os.fsdecode(key), set()).add(None if value is None else os.fsdecode(value))
         return original(environ, key)
+
+    def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if "r" in mode and not isinstance(file, int):
+            path = os.path.abspath(os.fsdecode(file))
+            if not path.startswith(VIRTUAL_FILES):
+                self._opened.add(path)
+        return original(file, mode, *args, **kwargs)
+
+    def _getpid(self, original: Any) -> Any:
+        self._pid_readers.update(self._stack[-1:])
+        return original()
 
     def _make_temporary(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         made = original(*args, **kwargs)

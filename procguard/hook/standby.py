@@ -11,19 +11,23 @@ from __future__ import annotations
 import ctypes
 import gc
 import io
+import json
 import os
 import signal
 import socket
 import sys
 import traceback
+from contextlib import suppress
 from typing import Any
 
-from . import channel, take_settings
+from . import VARIABLE, channel, take_settings, trial
+from .import_log import SEEDED_KEY, SYS_PATH_KEY
 from .preload import Preloader, set_environment, version_of
 
 PR_SET_PDEATHSIG, PR_SET_NAME, PR_GET_NAME = 1, 15, 16
 PROCESS_NAME = b"procguard-warm"
 CUDA_NOT_INITIALIZED = 3
+OOM_SCORE_MAX = "1000"
 
 
 def serve() -> None:
@@ -49,6 +53,8 @@ class Standby:
         self._control = socket.socket(fileno=take_settings()["standby"])
         self._control.set_inheritable(False)
         self._preloader = Preloader()
+        self._final: dict[str, str | None] = {}
+        self._oom_score = _swap_oom_score(OOM_SCORE_MAX)
 
     def run(self) -> None:
         while True:
@@ -56,7 +62,13 @@ class Standby:
             if "modules" in request:
                 unsafe = self._preloader.load(request)
                 gc.freeze()  # keep garbage collection in workers from triggering copy-on-write
-                channel.send(self._control, {"unsafe": unsafe, "modules": len(sys.modules)})
+                self._final, variables = (
+                    request["final"],
+                    [*self._preloader.readers, SYS_PATH_KEY, SEEDED_KEY],
+                )
+                channel.send(
+                    self._control, {"unsafe": unsafe, "modules": len(sys.modules), "variables": variables}
+                )
                 continue
             problem = self._find_problem(request["environment"])
             if not problem and self._fork():
@@ -89,6 +101,7 @@ class Standby:
     def _become_worker(self, request: dict[str, Any], fds: list[int]) -> None:
         self._control.close()
         os.setsid()
+        _swap_oom_score(self._oom_score)
         self._libc.prctl(PR_SET_NAME, self._name, 0, 0, 0)
         set_environment({**request["environment"], **self._preloader.changes})
         # The agent identifies its workers by an environment variable in /proc/PID/environ. That file does not
@@ -102,6 +115,9 @@ class Standby:
             channel.send(agent, os.getpid())
             # Wait for the agent to acknowledge the new worker. This raises if the agent disconnects.
             channel.receive(agent)
+        for stream in (sys.__stdout__, sys.__stderr__):  # a preloaded package may keep writing to these
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(line_buffering=True)
         for target, fd in enumerate(streams):
             os.dup2(fd, target)
             os.close(fd)
@@ -110,6 +126,15 @@ class Standby:
             os.makedirs(directory, 0o700, exist_ok=True)
         sys.argv[1:] = request["command"][len(request["command"]) - len(sys.argv) + 1 :]
         self._reseed()
+        if request["is_trial"]:
+            self._begin_trial(request["environment"])
+
+    def _begin_trial(self, environment: dict[str, str]) -> None:
+        """Accept the values that the imports have read, and those with which a cold worker has trained."""
+        cold = {**environment, **self._final}
+        variables = {key: {*values, cold.get(key)} for key, values in self._preloader.values.items()}
+        directory = os.path.dirname(json.loads(environment[VARIABLE])["prefix"])
+        trial.pending.append(trial.Trial(directory, variables))
 
     def _reseed(self) -> None:
         """Give this worker its own random seeds. The ``random`` module already reseeds itself on fork."""
@@ -119,6 +144,15 @@ class Standby:
             numpy_random.seed()
         if generator := getattr(sys.modules.get("torch"), "default_generator", None):
             generator.seed()
+
+
+def _swap_oom_score(score: str) -> str:
+    """Set how readily the kernel kills this process for memory. Restoring a score needs no privileges."""
+    previous = "0"
+    with suppress(OSError), open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:
+        previous = file.read()
+        file.write(score)
+    return previous
 
 
 def _reopen_streams() -> None:

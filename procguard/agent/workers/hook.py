@@ -26,7 +26,7 @@ from typing import Any
 from procguard import hook
 from procguard.env import Variable
 from procguard.errors import UsageError
-from procguard.hook import channel, joining, tracebacks
+from procguard.hook import channel, joining, tracebacks, trial
 from procguard.system.fork_lock import fork_lock
 from procguard.system.threads import start_thread
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
@@ -100,6 +100,12 @@ class WorkerHook:
     def has_updated(self) -> bool:
         """Return whether an optimizer of local rank 0 has made a step in this round."""
         return self._directory is not None and os.path.exists(f"{self._directory}/0{joining.UPDATED_SUFFIX}")
+
+    def warm_difference(self) -> str:
+        """Return why warm workers have requested a cold retry in this round, or an empty string."""
+        with suppress(OSError):
+            return (self._directory / trial.FILE_NAME).read_text("utf-8") if self._directory else ""
+        return ""
 
     def repair(self) -> None:
         """Recreate the socket directory if it was deleted. The hooks then recreate their own files in it."""

@@ -5,16 +5,16 @@ To speed up restarts, a *standby* process imports these modules in advance and l
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
 from procguard.agent.workers.environment import ERROR_FILE
-from procguard.agent.workers.safe_packages import SAFE_PACKAGES
-from procguard.hook.locations import unlisted_package
+from procguard.agent.workers.safe_packages import ORDER_SENSITIVE_PACKAGES, SAFE_PACKAGES
+from procguard.hook.locations import is_installed, unlisted_package
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, PROCESS_TAGS_VARIABLE)
@@ -39,10 +39,22 @@ class NodeImports(Struct, frozen=True):
     """The variables that the agent set for the worker."""
     key: str = ""
     """Identifies the job and its command."""
+    is_cold: bool = False
+    """Whether a warm attempt has failed, so that the job stays cold."""
+    final: EnvChanges = {}
+    """The environment variables that the script had changed by the time it trained."""
 
     def __post_init__(self) -> None:
         if not all(0 <= index < len(self.changes) for _, _, index in self.modules):
             raise ValueError("a module refers to environment changes that do not exist")
+
+
+class Patch(NamedTuple):
+    """A change that the standby cannot repeat, and that may affect the imports after it."""
+
+    text: str
+    module: str = ""
+    """The module that holds foreign code. If it proves unsafe, its importers are left out anyway."""
 
 
 class Plan:
@@ -58,6 +70,9 @@ class Plan:
         """The modules that are not fork-safe. Each value explains why."""
         self.unlisted: dict[str, None] = {}
         """An ordered set of the packages that the workers import but that are not allowlisted."""
+        self.patches: dict[Patch, set[str]] = {}
+        """The modules that may have been imported after each patch."""
+        self._final: EnvChanges | None = None
         self._packages = [*SAFE_PACKAGES, *packages]
         self._modules: dict[str, tuple[str, EnvChanges]] = {}
         self._user_modules: set[str] = set()
@@ -72,7 +87,13 @@ class Plan:
     def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
         """Merge the workers' import reports and environments into the plan. Return whether it changed."""
         before = len(self._modules), len(self._user_modules), len(self._volatile)
+        known = set(self._modules)
         for report in reports:
+            for patch, position in self._patches_in(report):
+                if later := {name for name, _, _ in report["modules"][position:]} - known:
+                    self.patches.setdefault(patch, set()).update(later)
+            if self._final is None:
+                self._final = report.get("final", {})
             self._user_modules.update(report["own"])
             for name, file, index in report["modules"]:
                 if name in self._modules:
@@ -87,16 +108,41 @@ class Plan:
         )
         return before != (len(self._modules), len(self._user_modules), len(self._volatile))
 
+    def _patches_in(self, report: Mapping[str, Any]) -> Iterator[tuple[Patch, int]]:
+        """Yield each patch with the number of the report's modules that certainly precede it."""
+        for text, position in report.get("barriers", ()):
+            yield Patch(text), position
+        for position, (name, _, _) in enumerate(report["modules"]):
+            if name in ORDER_SENSITIVE_PACKAGES:
+                yield Patch(f"{name} must be imported first"), position
+        for module, file, source, source_file, position in report.get("patches", ()):
+            is_own = source.partition(".")[0] in ("__main__", *self._user_modules) or not is_installed(
+                source_file
+            )
+            if (is_own or unlisted_package(source_file, self._packages)) and not (
+                unlisted_package(file, self._packages)
+            ):
+                yield Patch(f"{module} contains code from {source}", module), position
+
     def add_nodes(self, nodes: Sequence[NodeImports]) -> dict[str, str]:
         """Merge other nodes' imports into the plan. Return the variables on which all their workers agree."""
         self._volatile.update(PER_NODE_ENV_VARS, *(node.volatile for node in nodes))
         self.add([asdict(node) for node in nodes], [node.environment for node in nodes])
         return {key: value for key, value in nodes[0].environment.items() if key not in self._volatile}
 
-    def node_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> NodeImports:
-        """Return what to publish for the spares, given a worker's report that was passed to ``add``."""
-        own, volatile = sorted(self._user_modules), sorted(self._volatile)
-        return NodeImports(report["modules"], report["changes"], own, volatile, environment)
+    def node_imports(self, environment: dict[str, str], read: Collection[str]) -> NodeImports:
+        """Return what to publish for the spares.
+
+        The script's environment variables may be secret, so this has only those that imports have ``read``.
+        """
+        request = self.request()
+        final, *changes = (
+            {key: value for key, value in each.items() if key in read}
+            for each in (request["final"], *request["changes"])
+        )
+        return NodeImports(
+            request["modules"], changes, request["own"], request["volatile"], environment, final=final
+        )
 
     def is_as_strict_as(self, other: Plan) -> bool:
         """Return whether every module that is unsafe under ``other`` is also unsafe under this plan."""
@@ -107,6 +153,7 @@ class Plan:
         modules: list[Any] = []
         changes: list[EnvChanges] = [{}]
         skipped = self._user_modules | self.unsafe.keys()
+        skipped.update(*(later for patch, later in self.patches.items() if patch.module not in self.unsafe))
         for name, (file, change) in self._modules.items():
             parts = name.split(".")
             if skipped.isdisjoint(".".join(parts[: count + 1]) for count in range(len(parts))):
@@ -116,6 +163,7 @@ class Plan:
         return {
             "modules": modules,
             "changes": changes,
+            "final": self._final or {},
             "packages": self._packages,
             "own": sorted(self._user_modules),
             "volatile": sorted(self._volatile),

@@ -18,6 +18,7 @@ _PYTORCH = """
 _FRAMEWORKS = """
     transformers accelerate datasets tokenizers safetensors huggingface_hub hf_xet kernels peft sentencepiece
     lightning lightning_fabric lightning_utilities pytorch_lightning deepspeed hjson cpuinfo msgpack ninja
+    trl evaluate diffusers timm tiktoken tiktoken_ext jsonargparse docstring_parser omegaconf antlr4
 """
 _DATA = """
     numpy scipy pandas pyarrow sklearn joblib threadpoolctl numexpr bottleneck PIL defusedxml fsspec
@@ -30,9 +31,19 @@ _HTTP = """
 _UTILITIES = """
     procguard msgspec zmq psutil click rich pygments markdown_it mdurl colorama tqdm filelock packaging jinja2
     markupsafe pydantic pydantic_core annotated_types typing_inspection typing_extensions attr attrs six
-    importlib_metadata zipp exceptiongroup tomli *__mypyc
+    importlib_metadata zipp exceptiongroup tomli typer shellingham annotated_doc narwhals *__mypyc
 """
 SAFE_PACKAGES = tuple(f"{_PYTORCH}{_FRAMEWORKS}{_DATA}{_HTTP}{_UTILITIES}".split())
+ORDER_SENSITIVE_PACKAGES = (
+    "unsloth",
+    "unsloth_zoo",
+    "comet_ml",
+    "isaacgym",
+    "sklearnex",
+    "gevent",
+    "eventlet",
+)
+"""These must be imported before the packages that they patch, so nothing that follows them is preloaded."""
 
 
 def package_patterns(names: str | Sequence[str]) -> tuple[str, ...]:
@@ -47,8 +58,8 @@ def package_patterns(names: str | Sequence[str]) -> tuple[str, ...]:
     return patterns
 
 
-def preloaded(warm_restart: bool | Sequence[str]) -> tuple[str, ...] | None:
-    """Return the packages to preload in addition to the safe ones, or None without warm restarts."""
+def preloaded(warm_restart: bool | Sequence[str] | None) -> tuple[str, ...] | None:
+    """Return the packages to preload in addition to the safe ones, or None if the user asked for none."""
     if not warm_restart:
         return None
     return package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()

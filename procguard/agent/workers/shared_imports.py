@@ -49,7 +49,8 @@ class SharedImports:
         nodes: what each position has published. It is replaced on every change, and never modified.
     """
 
-    def __init__(self, directory: Path, key: str) -> None:
+    def __init__(self, directory: Path, key: str, log_level: int = logging.WARNING) -> None:
+        self._log_level = log_level
         self.nodes: Mapping[str, NodeImports] = {}
         self._place, self._key = directory / LEASE_DIRECTORY, key
         self._versions: dict[str, tuple[int, int]] = {}
@@ -59,7 +60,9 @@ class SharedImports:
         self._thread = start_thread("procguard-shared-imports", self._run)
 
     @classmethod
-    def of_job(cls, command: Sequence[str], environment: Mapping[str, str]) -> SharedImports | None:
+    def of_job(
+        cls, command: Sequence[str], environment: Mapping[str, str], log_level: int
+    ) -> SharedImports | None:
         """Return None unless the nodes of the job have a checkpoint directory and run a command.
 
         A bucket does not count: the files may hold secrets, and it cannot restrict them to one user.
@@ -67,14 +70,15 @@ class SharedImports:
         settings = TrainerSettings.read(environment)
         directory, job = settings.checkpoint_dir, settings.job_key
         if directory and job and command and isinstance(path := locate(directory), Path):
-            return cls(path, digest([job, *command]))
+            return cls(path, digest([job, *command]), log_level)
         return None
 
     def stop_reading(self) -> None:
         self._is_reading = False
 
     def publish(self, position: str, imports: NodeImports) -> None:
-        self._own = position, replace(imports, key=self._key)
+        if (own := (position, replace(imports, key=self._key))) != self._own:
+            self._own = own
 
     def close(self) -> None:
         self._closed.set()
@@ -113,7 +117,12 @@ class SharedImports:
                 os.close(descriptor)
             partial.replace(path)
         except (OSError, ValueError) as error:
-            _log.warning("--warm-restart: spares will start cold, because writing %s failed: %s", path, error)
+            _log.log(
+                self._log_level,
+                "--warm-restart: spares will start cold, because writing %s failed: %s",
+                path,
+                error,
+            )
             with suppress(OSError):
                 partial.unlink()
 

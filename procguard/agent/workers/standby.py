@@ -1,4 +1,4 @@
-"""Implements ``--warm-restart``, which lets workers restart without importing their packages again.
+"""Implements warm restarts, which let workers restart without importing their packages again.
 
 A *standby* process imports the packages in advance, and later forks the new workers. If no standby is ready,
 the workers are started from scratch (a *cold start*).
@@ -11,13 +11,10 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
-import socket
-import subprocess
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import psutil
@@ -27,10 +24,9 @@ from procguard.agent.workers.hook import STARTUP_DIRECTORY, WorkerHook, query_ho
 from procguard.agent.workers.preload_plan import NodeImports, Plan
 from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.shared_imports import SharedImports, position_of
-from procguard.hook import channel
-from procguard.process.records import KEY_LENGTH
-from procguard.process.spawn import Forker, MainProcess, environment_of
-from procguard.system.fork_lock import fork_lock
+from procguard.agent.workers.standby_process import StandbyProcess
+from procguard.agent.workers.warm_policy import Duty
+from procguard.process.spawn import Forker, MainProcess
 from procguard.system.threads import start_thread
 
 _log = logging.getLogger(__name__)
@@ -39,87 +35,14 @@ POLL_S = 1.0
 POLLS_MAX = 60
 """If the workers are still importing after this many polls, preload the modules seen so far."""
 ANSWER_TIMEOUT_S = 2.0
-IMPORT_TIMEOUT_S = 1800.0
-FORK_TIMEOUT_S = 10.0
 BUSY_TIMEOUT_S = 2.0
-"""How long a restart waits for the standby to finish importing before it falls back to a cold start."""
+"""How long a restart waits for a standby that was ready, and is adding the workers' latest imports."""
 PRELOAD_ATTEMPTS_MAX = 5
 """If preloading finds fork-unsafe modules, it is retried in a new standby without them, up to this limit."""
 REASONS_SHOWN_MAX = 3
 NODES_MIN = 2
 """A spare needs the imports of this many nodes, to see which variables the script sets per node."""
 HOOK_VARIABLES = (hook.VARIABLE, "PYTHONPATH")
-PLACEHOLDER_TOKEN = "0" * 2 * KEY_LENGTH
-"""A dummy value for the token by which the agent identifies a worker.
-
-Each forked worker overwrites this value in place, so that the real token appears in ``/proc/PID/environ``.
-"""
-
-
-class StandbyProcess:
-    """A handle to a standby process. Methods raise ``OSError`` if the process exits or stops responding."""
-
-    def __init__(
-        self, command: Sequence[str], inherited: Mapping[str, str], variables: Mapping[str, str]
-    ) -> None:
-        self._control, theirs = socket.socketpair()
-        with ExitStack() as undo, theirs:
-            undo.enter_context(self._control)
-            self._output = undo.enter_context(tempfile.TemporaryFile())
-            environment = environment_of(inherited, {}, variables, PLACEHOLDER_TOKEN)
-            settings = {**json.loads(environment[hook.VARIABLE]), "standby": theirs.fileno()}
-            with fork_lock:
-                self._process = subprocess.Popen(
-                    list(command),
-                    stdin=subprocess.DEVNULL,
-                    stdout=self._output,
-                    stderr=self._output,
-                    env={**environment, hook.VARIABLE: json.dumps(settings)},
-                    pass_fds=[theirs.fileno()],
-                    start_new_session=True,
-                )
-            undo.pop_all()
-        self.pid = self._process.pid
-
-    def call(self, request: Mapping[str, Any], timeout_s: float, fds: Sequence[int] = ()) -> Any:
-        self._control.settimeout(timeout_s)
-        try:
-            channel.send(self._control, request, fds)
-            return channel.receive(self._control)
-        except ConnectionError:
-            self._output.seek(0)
-            last = self._output.read().decode(errors="replace").strip().rpartition("\n")[2]
-            raise ConnectionError(f"it exited{f' after printing {last!r}' if last else ''}") from None
-
-    def fork(self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]) -> MainProcess:
-        """Fork a worker, and let it start the script once the agent is monitoring the new process."""
-        ours, theirs = socket.socketpair()
-        with ours:
-            with theirs:
-                request = {"command": list(command), "environment": dict(environment)}
-                if problem := self.call(request, FORK_TIMEOUT_S, [*fds, theirs.fileno()]):
-                    raise OSError(problem)
-            ours.settimeout(FORK_TIMEOUT_S)
-            process = MainProcess.reparented(channel.receive(ours))
-            with suppress(OSError):  # if the worker has died, normal exit handling reports it
-                channel.send(ours, "start")
-            return process
-
-    @property
-    def has_exited(self) -> bool:
-        return self._process.poll() is not None
-
-    def kill(self) -> None:
-        """Terminate the standby, which also interrupts a pending call."""
-        if not self.has_exited:
-            with suppress(OSError):
-                os.killpg(self.pid, signal.SIGKILL)
-
-    def close(self) -> None:
-        self.kill()
-        self._process.wait()
-        self._control.close()
-        self._output.close()
 
 
 class Standby:
@@ -129,15 +52,29 @@ class Standby:
         command: The workers' command line, or empty if they run a function.
         packages: Glob patterns for packages to preload in addition to the default allowlist.
         environment: What the workers inherit. On a spare, it is provisional until ``attach``.
+        is_default: Whether to stay quiet and yield the CPU, because the user has not asked for a standby.
+
+    Attributes:
+        duty: set by the agent's thread.
+        has_forked: whether any worker of the current attempt is warm.
+        is_job_cold: whether this spare has learned that the job has turned warm restarts off.
     """
 
     def __init__(
-        self, command: Sequence[str], packages: Sequence[str], environment: Mapping[str, str]
+        self,
+        command: Sequence[str],
+        packages: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        is_default: bool = False,
     ) -> None:
+        self.duty = Duty.PAUSE if is_default else Duty.IMPORT
+        self.has_forked = self.is_job_cold = False
+        self._is_default, self._level = is_default, logging.INFO if is_default else logging.WARNING
         self._command, self._packages, self._environment = command, packages, environment
         self._hook: WorkerHook | None = None
         self._record_event: Callable[..., None] = lambda *_, **__: None
-        self._shared = SharedImports.of_job(command, environment)
+        self._shared = SharedImports.of_job(command, environment, self._level)
         self._borrowed: Mapping[str, NodeImports] = {}
         """The source of the plan, until this node has workers of its own."""
         self._starts: Sequence[WorkerStart] = ()
@@ -145,7 +82,7 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
         self._needs_preload = False
-        self._is_forking = False
+        self._is_forking = self._is_ready = self._is_awaited = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
         self._closed = threading.Event()
@@ -160,19 +97,24 @@ class Standby:
         self._hook, self._record_event, self._environment = hook, record_event, environment
 
     @contextmanager
-    def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
-        """Lock the standby while the workers start. Yield a function that forks a worker, or None."""
+    def starting(
+        self, starts: Sequence[WorkerStart], obstacle: str = "", *, is_trial: bool = False
+    ) -> Iterator[Forker | None]:
+        """Lock the standby while the workers start. Yield a function that forks a worker, or None.
+
+        ``obstacle`` is a reason to start cold. With ``is_trial``, the workers may request a cold retry.
+        """
         is_first, self._starts = not (self._starts or self._borrowed), starts
-        is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
+        self.has_forked, self._is_awaited = False, True
+        is_reserved = self._is_ready and not obstacle and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
+        self._is_awaited = False
         try:
             if is_reserved:
                 self._end_borrowing(starts[0])
-            self._is_forking = is_reserved and self._process is not None
+            self._is_forking = is_reserved and self._is_ready
             if not (is_first or self._is_forking):
-                self._log_cold_start(
-                    self._cold_start_reason if is_reserved else "the standby is still importing"
-                )
-            yield self._fork if self._is_forking else None
+                self._log_cold_start(obstacle or self._cold_start_reason)
+            yield partial(self._fork, is_trial) if self._is_forking else None
             if self._is_forking:
                 _log.info("Started the workers from the standby")
                 self._record_event("warm start")
@@ -191,23 +133,30 @@ class Standby:
             self._shared.close()
 
     def _fork(
-        self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]
+        self, is_trial: bool, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]
     ) -> MainProcess | None:
         if not (self._is_forking and self._process):
             return None
+        request = {"command": list(command), "environment": dict(environment), "is_trial": is_trial}
         try:
-            return self._process.fork(command, environment, fds)
+            process = self._process.fork(request, fds)
         except OSError as error:
             self._discard(f"the standby is unusable: {error}")
             self._log_cold_start(self._cold_start_reason)
             self._is_forking, self._needs_preload = False, True
             return None
+        self.has_forked = True
+        return process
+
+    def _warn(self, text: str) -> None:
+        _log.log(self._level, "--warm-restart: %s", text)
 
     def _log_cold_start(self, reason: str) -> None:
-        _log.warning("--warm-restart: starting cold, because %s", reason)
+        self._warn(f"starting cold, because {reason}")
         self._record_event("cold start", reason=reason)
 
     def _discard(self, problem: str) -> None:
+        self._is_ready = False
         process, self._process, self._cold_start_reason = self._process, None, problem
         if process:
             process.close()
@@ -216,11 +165,16 @@ class Standby:
         previous = learned = None
         polls = 0
         while not self._closed.wait(POLL_S):
-            if not (starts := self._starts):
+            if starts := self._starts:
+                with self._lock:
+                    self._end_borrowing(starts[0])
+            if self.duty in (Duty.RELEASE, Duty.STAY_COLD):
+                self._release()
+            if self.duty is not Duty.IMPORT:
+                continue
+            if not starts:
                 self._borrow()
                 continue
-            with self._lock:
-                self._end_borrowing(starts[0])
             counts = self._query_all(starts, "import count")
             polls = polls + 1 if counts and counts != learned else 0
             # The workers have stopped importing, or the wait has timed out
@@ -235,12 +189,32 @@ class Standby:
             if self._needs_preload and self._plan:
                 with self._lock:
                     self._needs_preload = False
-                    self._preload(self._plan, starts[0].command, starts[0].environment)
+                    if (
+                        read := self._preload(self._plan, starts[0].command, starts[0].environment)
+                    ) is not None:
+                        variables = {
+                            key: value
+                            for key, value in starts[0].environment.items()
+                            if key not in HOOK_VARIABLES
+                        }
+                        self._publish(self._plan.node_imports(variables, read))
+
+    def _release(self) -> None:
+        with self._lock:
+            self._discard("no memory was spare for a standby")
+            self._needs_preload = True
+        if self.duty is Duty.STAY_COLD:
+            self._publish(NodeImports([], [], [], [], {}, is_cold=True))
+
+    def _publish(self, imports: NodeImports) -> None:
+        if self._shared and self._starts:
+            self._shared.publish(position_of({**self._environment, **self._starts[0].environment}), imports)
 
     def _borrow(self) -> None:
         nodes = self._shared.nodes if self._shared else {}
-        was_killed = self._process is not None and self._process.has_exited
-        if len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
+        self.is_job_cold = any(node.is_cold for node in nodes.values())
+        was_killed = self._needs_preload or (self._process is not None and self._process.has_exited)
+        if self.is_job_cold or len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
             return
         with self._lock:
             # Start over, because variables can appear to differ while some nodes are still importing.
@@ -250,7 +224,7 @@ class Standby:
                 plan.unsafe = self._plan.unsafe
             else:
                 self._discard("the standby is still importing")
-            self._plan, self._borrowed = plan, nodes
+            self._plan, self._borrowed, self._needs_preload = plan, nodes, False
             # Without this node's own hook, the standby would run the script.
             paths = os.pathsep.join(filter(None, [STARTUP_DIRECTORY, self._environment.get("PYTHONPATH")]))
             variables |= {hook.VARIABLE: json.dumps({"path": STARTUP_DIRECTORY}), "PYTHONPATH": paths}
@@ -263,6 +237,7 @@ class Standby:
         if self._borrowed and position_of({**self._environment, **start.environment}) not in self._borrowed:
             self._discard("the node that this one replaces had not published its imports")
             self._plan = None
+        self._needs_preload |= bool(self._borrowed)  # this node must publish its own imports
         self._borrowed = {}
 
     def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
@@ -293,44 +268,48 @@ class Standby:
             return
         self._needs_preload |= self._plan is None
         self._plan = self._plan or Plan(commands[0], self._packages)
-        known = len(self._plan.unlisted)
+        known, known_patches = len(self._plan.unlisted), len(self._plan.patches)
         self._needs_preload |= self._plan.add(reports, [start.environment for start in starts])
-        if self._shared:
-            variables = starts[0].environment
-            published = {key: value for key, value in variables.items() if key not in HOOK_VARIABLES}
-            self._shared.publish(
-                position_of({**self._environment, **variables}),
-                self._plan.node_imports(reports[0], published),
-            )
         if unlisted := list(self._plan.unlisted)[known:]:
-            _log.warning(
-                "--warm-restart: these packages are not known to be safe, and will be imported at every "
-                "restart unless you add them to --preload: %s",
-                ",".join(unlisted),
+            self._warn(
+                "these packages are not known to be safe, and will be imported at every restart unless you "
+                f"add them to --preload: {','.join(unlisted)}"
             )
+        for patch in list(self._plan.patches)[known_patches:]:
+            self._warn(f"later imports are not preloaded, because {patch.text}")
 
-    def _preload(self, plan: Plan, command: Sequence[str], variables: Mapping[str, str]) -> None:
+    def _should_rest(self, is_cpu_busy: bool) -> bool:
+        if self.duty in (Duty.RELEASE, Duty.STAY_COLD):
+            raise InterruptedError("it was released")
+        return self._is_default and not self._is_awaited and (is_cpu_busy or self.duty is Duty.PAUSE)
+
+    def _preload(self, plan: Plan, command: Sequence[str], variables: Mapping[str, str]) -> list[str] | None:
+        """Return the environment variables that the modules have read, or None if no standby is ready."""
         self._record_event("standby importing")
         try:
             for _ in range(PRELOAD_ATTEMPTS_MAX):
                 if self._closed.is_set():
-                    return
+                    break
+                self._cold_start_reason = "the standby is still importing"
                 self._process = process = self._process or StandbyProcess(
                     command, self._environment, variables
                 )
-                answer = process.call(plan.request(), IMPORT_TIMEOUT_S)
+                answer = process.load(plan.request(), self._should_rest)
                 if not answer["unsafe"]:
+                    self._is_ready = True
                     memory_mib = round(psutil.Process(process.pid).memory_info().rss / 2**20)
                     _log.info("The standby has loaded %d modules (%d MiB)", answer["modules"], memory_mib)
                     self._record_event(
                         "standby ready", pid=process.pid, modules=answer["modules"], memory_mib=memory_mib
                     )
-                    return
+                    return list(answer["variables"])
                 reasons = list(dict.fromkeys(answer["unsafe"].values()))
                 if set(reasons) - set(plan.unsafe.values()):
                     shown = "; ".join(reasons[:REASONS_SHOWN_MAX])
-                    _log.warning("--warm-restart: some modules will be imported at every restart: %s", shown)
+                    self._warn(f"some modules will be imported at every restart: {shown}")
                 plan.unsafe.update(answer["unsafe"])
                 self._discard(f"the imports cannot be shared: {reasons[0]}")
         except (OSError, psutil.Error) as error:
             self._discard(f"the standby failed while importing: {error}")
+            self._needs_preload |= isinstance(error, InterruptedError)
+        return None

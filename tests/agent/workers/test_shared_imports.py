@@ -48,7 +48,9 @@ while not os.path.exists("finish"):
 def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, replicas):
     (tmp_path / "site-packages").mkdir()
     for name, text in PACKAGES.items():
-        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+        (tmp_path / f"site-packages/{name}.py").write_text(
+            f"import os; PID = int(os.readlink('/proc/self'))\n{text}"
+        )
     port = reserve_ports()
     mode = ["--replicas=2", f"--master-port={port}"] if replicas else [f"--rdzv-conf=lighthouse_port={port}"]
     options = *mode, "--nnodes=2", "--checkpoint-dir=shared", "--preload=plain,ranked,derived"

@@ -62,7 +62,9 @@ def launcher(run, tmp_path):
     """Start a two-worker job that preloads small fake packages from a temporary directory."""
     (tmp_path / "site-packages/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
-        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+        (tmp_path / f"site-packages/{name}.py").write_text(
+            f"import os; PID = int(os.readlink('/proc/self'))\n{text}"
+        )
     (tmp_path / "mine.py").write_text("VERSION = 1")
     options = ("--preload=*", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
     path = f"{tmp_path}/site-packages:{tmp_path}:{REPOSITORY}"
@@ -171,7 +173,9 @@ def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each
     """The side effects include seeding the RNG, logging, and creating a lock or a temporary directory."""
     (tmp_path / "site-packages").mkdir()
     for name, text in SIDE_EFFECTS.items():
-        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+        (tmp_path / f"site-packages/{name}.py").write_text(
+            f"import os; PID = int(os.readlink('/proc/self'))\n{text}"
+        )
     (tmp_path / "near.py").touch()
     option = (
         f"--preload={','.join(SIDE_EFFECTS.keys() - {'unlisted'})}" if uses_preload_list else "--warm-restart"

@@ -1,0 +1,36 @@
+"""Ends a warm attempt that differs from the first attempt, before it has saved anything."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.exit_codes import FAILED
+from procguard.snapshots.fingerprints import GRADIENTS, UPDATE, WEIGHTS, Comparison
+
+TRIAL_MODULE = "_procguard_hook.trial"
+"""The name under which the launcher loads ``procguard.hook.trial`` into a warm worker."""
+
+
+def exit_if_warm_start_differs(
+    ranks: RankGroup, by_rank: Sequence[Comparison], *, step_differs: bool
+) -> None:
+    """Call on all ranks at the end of the repeated step. The launcher then retries the attempt cold."""
+    # The report excuses a difference that the fault may have caused. So may the warm start.
+    step_differs |= any(name in each.uncertain for each in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS))
+    pending = getattr(sys.modules.get(TRIAL_MODULE), "pending", None)
+    trial, own = pending.pop() if pending else None, ""
+    if trial is not None:
+        own = "its repeated step differs from the first attempt" if step_differs else trial.difference()
+    if not (difference := max(ranks.gather(own))):
+        return
+    if trial is not None:
+        trial.fail(difference)
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    # An exception would run the script's handlers, which may save the wrong weights.
+    os._exit(FAILED)

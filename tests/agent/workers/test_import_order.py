@@ -1,0 +1,88 @@
+"""A package is not preloaded if the script may have changed how it is imported."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from procguard.agent.workers.preload_plan import Plan
+from tests.harness.process import REPOSITORY
+
+PACKAGES = {
+    "base": "def function(): pass",
+    "late": "from base import function\ntry: import optional\nexcept ImportError: pass",
+    "optional": "",
+    "bystander": "from base import function",
+    "patcher": "import base, functools; base.function = functools.wraps(base.function)(lambda: 1)",
+    "unsloth": "",
+    "keeper": "import os; PID = os.getpid()",
+    "reader": "import pathlib; SETTING = pathlib.Path('setting').read_text()",
+}
+WORKER = """
+import json, os, sys
+from procguard.hook.import_log import ImportLog
+log = ImportLog()
+import base
+{}
+import late
+print(json.dumps(log.report()))
+"""
+STANDBY = """
+import json, sys
+from procguard.hook.preload import Preloader
+preloader = Preloader()
+print(json.dumps([preloader.load(json.loads(sys.argv[1])), preloader.versions]))
+"""
+
+
+def python(directory, *arguments):
+    environment = os.environ | {"PYTHONPATH": f"{directory}/site-packages:{REPOSITORY}"}
+    command = [sys.executable, "-S", "-c", *arguments]
+    return json.loads(subprocess.check_output(command, cwd=directory, env=environment))
+
+
+def plan_for(directory, line):
+    (directory / "site-packages").mkdir()
+    (directory / "setting").touch()
+    for name, text in PACKAGES.items():
+        (directory / f"site-packages/{name}.py").write_text(text)
+    plan = Plan(["python", "train.py"], ["base", "late", "optional", "keeper", "reader"])
+    plan.add([python(directory, WORKER.format(line))], [{}])
+    return plan
+
+
+@pytest.mark.parametrize(
+    ("line", "is_preloaded"),
+    [
+        ("import bystander", True),
+        ("import builtins; builtins.print = lambda text, old=print: old(text)", True),
+        ("import patcher", False),
+        ("import unsloth", False),
+        ("base.function = lambda: 1", False),
+        ("class Finder:\n  def find_spec(*_): pass\nsys.meta_path.append(Finder())", False),
+        ("sys.stderr = open('log', 'w')", False),
+    ],
+)
+def test_preloading_ends_at_the_first_patch(tmp_path, line, is_preloaded):
+    names = [name for name, *_ in plan_for(tmp_path, line).request()["modules"]]
+    assert ("base" in names, "late" in names) == (True, is_preloaded)
+
+
+def test_the_standby_notices_blocked_packages_stored_pids_and_files_that_imports_read(tmp_path):
+    plan = plan_for(tmp_path, "sys.modules['optional'] = None; import keeper, reader")
+    unsafe, versions = python(tmp_path, STANDBY, json.dumps(plan.request()))
+    assert unsafe.keys() == {"optional", "late", "keeper"}
+    assert str(tmp_path / "setting") in versions
+
+
+def test_a_warm_node_still_publishes_all_modules_but_no_unread_variable(tmp_path):
+    plan = plan_for(tmp_path, "os.environ.update(TOKEN='secret', CACHE='needed')")
+    plan.add([{"modules": [], "own": [], "changes": [{}]}], [{}])
+    published = plan.node_imports({}, ["CACHE"])
+    assert [name for name, *_ in published.modules] == ["base", "late", "optional"]
+    assert "needed" in repr(published)
+    assert "secret" not in repr(published)
