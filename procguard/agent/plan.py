@@ -68,7 +68,8 @@ class LaunchConfig:
     metrics_cfg: dict[str, str] = field(default_factory=dict)
     numa_options: Any = None
     diagnosis: bool = True
-    warm_restart: bool | Sequence[str] = False
+    warm_restart: bool | Sequence[str] | None = False
+    """None is the default of ``procguard-run``: on once a job without replicas has a snapshot."""
     checkpoint_dir: str | None = None
     auto_prepare: bool = False
     builtin_checks: bool = True

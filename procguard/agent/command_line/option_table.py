@@ -209,8 +209,10 @@ OPTIONS = (
         "warm-restart",
         FAILURES,
         "Keep PyTorch and the other well-known packages that the script imports loaded in a standby process, "
-        "and restart the workers from it. Your own code is always reloaded.",
+        "and restart the workers from it. Your own code is always reloaded.  [default: on once a job "
+        "without replicas has a snapshot, if memory is spare]",
     ),
+    Option("no-warm-restart", FAILURES, "Always restart the workers as new processes."),
     Option(
         "preload",
         FAILURES,

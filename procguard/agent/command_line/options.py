@@ -21,6 +21,8 @@ from procguard.errors import UsageError
 OPTION_ENV_TEMPLATE = "PET_{}"
 ABBREVIATIONS = {
     **{f"--{'checkpoint-'[:length]}": "--checkpoint-dir" for length in range(1, len("checkpoint-") + 1)},
+    "--no-": "--no-python",
+    "--no_": "--no-python",
     "--p": "--progress-timeout",
     "--pr": "--progress-timeout",
     "--re": "--redirects",
@@ -98,10 +100,17 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
         for dest, found in slurm.defaults(options, frozenset(given), environment).items():
             given.setdefault(dest, found)
         options = {option.dest: _parse_value(option, given.get(option.dest)) for option in OPTIONS}
-    options["warm_restart"] = options["preload"] or options["warm_restart"]
+    options["warm_restart"] = _warm_restart(options, given)
     if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
         at += 1
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)
+
+
+def _warm_restart(options: Mapping[str, Any], given: Mapping[str, RawValue]) -> Any:
+    """Return None if the user has left the choice to the launcher."""
+    if options["no_warm_restart"]:
+        return False
+    return options["preload"] or (options["warm_restart"] if "warm_restart" in given else None)
 
 
 def _explicit_options(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, RawValue]:

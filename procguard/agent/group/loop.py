@@ -48,6 +48,7 @@ from procguard.agent.workers.results import RoundState
 from procguard.agent.workers.run_record import RunRecord, open_run_directory
 from procguard.agent.workers.safe_packages import preloaded
 from procguard.agent.workers.standby import Standby
+from procguard.agent.workers.warm_policy import uses_standby
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
@@ -59,7 +60,7 @@ from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
 from procguard.wire.messages import LeaveReason
-from procguard.wire.rendezvous_messages import CancelKind
+from procguard.wire.rendezvous_messages import COLD_RETRY, CancelKind
 
 _log = logging.getLogger(__name__)
 
@@ -199,8 +200,8 @@ class GroupLoop:
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console
         )
-        if self._preload is not None:
-            self._runner.use_standby(self._standby, self._preload, stack)
+        if uses_standby(plan):
+            self._runner.use_standby(self._standby, self._preload or (), stack)
         return record
 
     def _begin(self, record: RunRecord | None) -> None:
@@ -379,6 +380,16 @@ class GroupLoop:
         )
         with self._hangs as detector:
             detector.restart_obstacle = self._machine.restart_obstacle or self._missing_evidence()
+            idle_s = detector.idle_s
+        if warm := self._runner.warm:
+            warm.observe(
+                has_stepped=has_stepped, may_restart=not self._machine.restart_obstacle, idle_s=idle_s
+            )
+            self._machine.observed = self._machine.observed._replace(
+                is_on_trial=warm.policy.is_on_trial, warm_difference=warm.facts.difference
+            )
+            if warm.policy.is_hung:
+                self._step(machine.WorkerHangs(0, f"no progress for {idle_s:.0f} s"))
 
     @property
     def _is_stop_requested(self) -> bool:
@@ -444,6 +455,10 @@ class GroupLoop:
                 )
             case machine.ReportFailure():
                 self._calls.report_failure(effect.text, effect.kind, effect.origin)
+            case machine.RetryCold():
+                assert self._runner.warm is not None
+                self._runner.warm.policy.stay_cold()
+                self._calls.restart_for(COLD_RETRY)
             case machine.ShowCancellation():
                 self._monitor.reporter.canceled(effect.event)
             case machine.Leave():

@@ -76,6 +76,9 @@ class Observed(NamedTuple):
     has_job_ended: bool = False
     drain: RoundCanceled | None = None
     """Set if an operator drains a node. Workers that exit on request are then restarted."""
+    is_on_trial: bool = False
+    """Whether a warm start could be the cause of a failure now. See ``workers.warm_policy``."""
+    warm_difference: str = ""
 
 
 # --- events ---
@@ -253,6 +256,11 @@ class ReportFailure:
 
 
 @dataclass(frozen=True, slots=True)
+class RetryCold:
+    """Restart all nodes cold, without counting a failure, and respond with ``FailureReported``."""
+
+
+@dataclass(frozen=True, slots=True)
 class ShowCancellation:
     """Tell the console and the report why the round has ended, although no local worker has failed."""
 
@@ -290,12 +298,25 @@ Effect = (
     | AnswerRestart
     | KillWorkers
     | ReportFailure
+    | RetryCold
     | ShowCancellation
     | Leave
     | AwaitOthers
     | Log
     | End
 )
+
+
+def _retryable_failure(event: Event) -> str:
+    """Describe a failure that new processes might not have, or return an empty string."""
+    match event:
+        case WorkerExited() if event.exit.kind is not ExitKind.CLEAN and event.exit.code != DO_NOT_RETRY:
+            return f"local rank {event.local_rank}: {event.exit.text}"
+        case WorkerHangs(is_uninterruptible=False):
+            return event.why
+        case RoundCanceled() if event.kind.is_worker_failure:
+            return event.why
+    return ""
 
 
 class RestartBudget:
@@ -348,6 +369,8 @@ class GroupMachine:
             return ShowCancellation(drain), StopWorkers(drain.why, awaits_step=True)
         if ends_round and self.observed.is_stop_requested:
             return tuple(self._shut_down(int(SIGTERM)))
+        if self.phase is Phase.RUNNING and self.observed.is_on_trial and (why := _retryable_failure(event)):
+            return tuple(self._retry_cold(self.observed.warm_difference or why))
         return tuple(self._step(event))
 
     def _step(self, event: Event) -> Iterator[Effect]:
@@ -512,6 +535,13 @@ class GroupMachine:
             # collective until the round is canceled.
             yield ReportFailure(text, kind, origin)
         yield StopWorkers(text, is_final=not may_restart, kind=kind)
+
+    def _retry_cold(self, why: str) -> Iterator[Effect]:
+        self.phase, self._may_restart = Phase.STOPPING, None
+        text = f"the warm restart failed ({why}), so restarts are cold from now on"
+        yield RetryCold()
+        yield ShowCancellation(RoundCanceled(text))
+        yield StopWorkers(text)
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:
         if self.phase is Phase.RUNNING:

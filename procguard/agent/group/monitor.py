@@ -28,6 +28,7 @@ from procguard.agent.workers.event_lines import EventLines
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.processes import Workers
 from procguard.agent.workers.results import RoundState
+from procguard.agent.workers.warm_policy import uses_standby
 from procguard.process.health.process_tree import owner_of
 from procguard.report.console.launch import log_lines
 from procguard.report.console.wording import event_line
@@ -74,7 +75,7 @@ class WorkerMonitor:
         self.hook = WorkerHook(
             stack,
             diagnose=plan.diagnosis,
-            log_imports=bool(plan.warm_restart),
+            log_imports=uses_standby(plan),
             hosts_store=plan.on_agent_death == "kill",
             interval_s=hangs.interval_s,
             auto_prepare=plan.auto_prepare,

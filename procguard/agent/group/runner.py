@@ -19,10 +19,12 @@ from procguard.agent.workers.processes import Workers
 from procguard.agent.workers.results import RoundState
 from procguard.agent.workers.run_record import RunRecord
 from procguard.agent.workers.standby import Standby
+from procguard.agent.workers.warm_restarts import WarmRestarts
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import NodeUnfit, UsageError
 from procguard.process.exits import Stop, StopReason
 from procguard.snapshots.keeper import SnapshotKeeper
+from procguard.wire.rendezvous_messages import COLD_RETRY
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +57,7 @@ class WorkerRunner:
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, plan.on_agent_death, link))
         )
-        self._standby: Standby | None = None
+        self.warm: WarmRestarts | None = None
         self.output = stack.enter_context(
             closing(
                 WorkerOutput(state.group.spec, plan.log_line_prefix_template, state.hostname, link.streams)
@@ -73,8 +75,12 @@ class WorkerRunner:
         """Fork the workers from a process that has imported their packages. A spare already has one."""
         spec, environment = self._state.group.spec, self.preparation.link.environment
         command = () if callable(spec.entrypoint) else tuple(map(str, (spec.entrypoint, *spec.args)))
-        self._standby = stack.enter_context(closing(standby or Standby(command, preload, environment)))
-        self._standby.attach(self.preparation.hook, self._events.write, environment)
+        standby = standby or Standby(
+            command, preload, environment, is_default=self._plan.warm_restart is None
+        )
+        stack.callback(standby.close)
+        standby.attach(self.preparation.hook, self._events.write, environment)
+        self.warm = WarmRestarts(self._plan, standby, self.preparation.hook, self.snapshots)
 
     def adopt(self, record: RunRecord) -> frozenset[int]:
         """Adopt the workers of a crashed agent, and return the local ranks that have not succeeded yet.
@@ -118,7 +124,8 @@ class WorkerRunner:
         workers, files = self._state.group.workers, self._state.files
         try:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
-            with self._standby.starting(starts) if self._standby else nullcontext() as forker:
+            is_retry = self._state.round.purpose == COLD_RETRY
+            with self.warm.starting(starts, is_cold_retry=is_retry) if self.warm else nullcontext() as forker:
                 self.workers.start(starts, forker)
             self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)

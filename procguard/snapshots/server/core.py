@@ -93,6 +93,11 @@ class SnapshotServer:
         """Whether any worker has named a checkpoint directory."""
         return bool(self._store.paths)
 
+    @property
+    def next_buffer_bytes(self) -> int:
+        """The memory that the workers would need for one more snapshot buffer each."""
+        return self._store.next_buffer_bytes
+
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
         return self._store.has_saved(has_stepped=has_stepped)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Collection
 
@@ -69,6 +70,13 @@ class SnapshotStore:
             if (step := service.store.step) is not None:
                 return self._earlier_steps.get(path, 0) + step
         return None
+
+    @property
+    def next_buffer_bytes(self) -> int:
+        """The memory that the workers would need for one more snapshot buffer each."""
+        with self._lock:
+            sizes = [os.fstat(slot.descriptor).st_size for slots in self._slots.values() for slot in slots]
+        return sum(max(sizes[at : at + SLOTS_PER_RANK]) for at in range(0, len(sizes), SLOTS_PER_RANK))
 
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""

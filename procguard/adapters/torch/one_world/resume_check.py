@@ -14,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.snapshotter import Saved, Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.one_world.cold_retry import exit_if_warm_start_differs
 from procguard.adapters.torch.one_world.step_recorder import StepRecorder
 from procguard.adapters.torch.state import findings
 from procguard.snapshots import fingerprints
@@ -32,7 +33,7 @@ class _Resume(NamedTuple):
 
 
 class ResumeCheck:
-    """One rank's part of the check. It only reports, and never changes or stops training."""
+    """One rank's part of the check. It never changes training, and stops only a warm attempt."""
 
     def __init__(self, snapshots: Snapshotter, ranks: RankGroup, optimizers: Sequence[Any]) -> None:
         self._snapshots, self._ranks, self._optimizers = snapshots, ranks, optimizers
@@ -61,13 +62,17 @@ class ResumeCheck:
         if self._recorder is not None:
             self._recorder.batch_fetched(batch)
 
+    def compare_repeated_step(self) -> None:
+        """Call on all ranks before a step is reported or saved, so that a cold retry can repeat it."""
+        if (resume := self._resume) is not None and self._recorder is not None:
+            self._resume = None
+            self._recorder.step_ended()
+            self._report(resume, self._recorder)
+
     def step_ended(self) -> None:
         """Call on all ranks, after ``Snapshotter.step_ended``."""
         if (recorder := self._recorder) is not None:
             recorder.step_ended()
-            if (resume := self._resume) is not None:
-                self._resume = None
-                self._report(resume, recorder)
             if recorder.is_done:
                 self._recorder = None
         if self._snapshots.just_saved is not None:
@@ -105,6 +110,7 @@ class ResumeCheck:
             (own.equal if is_same_data else own.different).append(DATA)
         by_rank = [Comparison(**each) for each in self._ranks.gather(asdict(own))]
         line, differs = fingerprints.describe(resume.step, by_rank)
+        exit_if_warm_start_differs(self._ranks, by_rank, step_differs=differs)
         if differs:
             console.warn("resume", line)
         else:

@@ -176,6 +176,7 @@ class Session:
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
+        self._check.compare_repeated_step()
         self._nan.step_ended(max(self.step + 1, step))
         report_progress(self._earlier_steps + (step := max(self.step + 1, step)))
         self._settings.report()

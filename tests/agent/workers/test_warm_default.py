@@ -1,0 +1,72 @@
+"""A job with snapshots restarts warm by default, and is retried cold if that changes anything."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from procguard.lighthouse.lease import read_lease
+from tests.harness.ports import reserve_ports
+
+pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+SCRIPT = Path(__file__).with_name("warm_script.py").read_text()
+OPTIONS = "--checkpoint-dir=run1", "--max-restarts=1", "--log-dir=logs"
+LAUNCHER = """
+import sys
+from procguard.agent.command_line.cli import main
+from procguard.agent.workers import warm_policy, warm_restarts
+
+# Other tests compete for the CPU and the memory.
+warm_policy.BUSY_SHARE, warm_restarts.spare_bytes = 0.8, lambda *_: 1 << 40
+if "hangs" in sys.argv:
+    warm_policy.HANG_S_MIN = 5
+main()
+"""
+REASONS = {
+    "differs": "repeated step differs",
+    "fails": "exit code 1",
+    "variable": "changed PYTORCH_JIT",
+    "hangs": "no progress",
+}
+FIRST, WARM, COLD = [False, 0, 0], [True, 1, 3], [False, 1, 3]
+"""Whether an attempt is warm, its restart count, and the step from which it resumes."""
+
+
+def launch(job, habit, *options):
+    launcher = sys.executable, "-c", LAUNCHER
+    return job.launch(SCRIPT, *OPTIONS, *options, arguments=(habit, "1"), launcher=launcher)
+
+
+def attempts(job, rank=0):
+    starts = list(map(json.loads, (job.directory / f"starts-{rank}").read_text().splitlines()))
+    assert all(start[3] == starts[0][3] for start in starts), "the priority has changed"
+    return [start[:3] for start in starts]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    "habit", ["none", "differs", "fails", "variable", pytest.param("hangs", marks=pytest.mark.chaos)]
+)
+def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
+    launcher = launch(job, habit)
+    _, console = launcher.communicate(600)
+    assert launcher.returncode == 0, console
+    assert attempts(job) == [FIRST, WARM] + [COLD] * (habit != "none")
+    assert REASONS.get(habit, "Resumed from step 3") in console
+    assert "--warm-restart" not in console
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("habit", ["differs", "fails"])
+def test_one_warm_node_makes_all_nodes_retry_without_counting_a_restart(job, habit):
+    options = "--nnodes=2", f"--rdzv-conf=lighthouse_port={reserve_ports()}"
+    cold = launch(job, habit, *options, "--no-warm-restart")
+    job.until(lambda: read_lease(job.directory / "run1"))
+    warm = launch(job, habit, *options)
+    assert (cold.wait(600), warm.wait()) == (0, 0), job.logs()
+    assert sorted([attempts(job, 0), attempts(job, 1)]) == [[FIRST, COLD, COLD], [FIRST, WARM, COLD]]
