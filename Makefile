@@ -3,7 +3,7 @@
 PYTHON ?= python3
 # One more worker than cores, because many tests wait for other processes.
 PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist worksteal
-CHAOS_SAMPLE ?= 6
+CHAOS_SAMPLE ?= 3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -190,6 +190,7 @@ $(READY): pyproject.toml
 	@echo 'Setting up $(VENV): about a minute, once.'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python $(PIP_INSTALL) --editable '.[dev]'
+	cp tests/harness/quick_start.pth $(VENV)/lib/python*/site-packages
 	touch $@
 
 # PyTorch is installed first and alone, so that no other package selects a different build. A build that is

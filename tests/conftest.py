@@ -106,6 +106,13 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 # Test processes share a few cores, where idle OpenMP threads would spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+
+@pytest.fixture(scope="session", autouse=True)
+def quick_start_of_subprocesses():
+    """See ``harness/quick_start.pth``. Set any earlier, it would also reach the workers of pytest-xdist."""
+    os.environ.setdefault("TEST_QUICK_START", "1")
+
+
 # Disable Hypothesis deadlines, because any example may be slow on a loaded machine. With print_blob, a
 # failing test prints a decorator that reproduces the failure. Where $CI is set, Hypothesis would otherwise
 # derandomize, and reject the run's seed.

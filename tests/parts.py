@@ -3,7 +3,8 @@
 A test's kind is the closest of its markers ``core``, ``slow`` and ``integration``, and ``core`` without any.
 A ``chaos`` test runs only with ``-m chaos`` or as a part of ``--chaos-sample``. The marker ``sample`` makes
 all but a few cases of a test or a module ``chaos`` tests. ``tests.harness.seeds`` decides which ones.
-That marker does not apply to a file that the command line names.
+The marker ``rotating`` does the same to all but a third of the tests that have it. Neither marker applies to
+a file that the command line names.
 
 With ``--part``, a missing dependency is a failure, so that no test is skipped everywhere. Without the option,
 tests skip what is not installed.
@@ -30,6 +31,9 @@ PARTS = {
     "all": set(KINDS),
 }
 """The kinds of tests that each value of ``--part`` selects."""
+
+ROTATION = 3
+"""One in this many ``rotating`` tests runs."""
 
 PACKAGES = (
     *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
@@ -103,6 +107,18 @@ def apply_sample_markers(items):
             case.add_marker("chaos")
 
 
+def apply_rotation(items):
+    """The tests of a module with the marker take their turn together, since they may share a fixture."""
+    groups = defaultdict(list)
+    for item in items:
+        node, _ = next(item.iter_markers_with_node("rotating"), (None, None))
+        if node and kind_of(item) != "core":
+            groups[node.nodeid.partition("[")[0]].append(item)
+    for turn, name in enumerate(sorted(groups), SEED):
+        for case in groups[name] if turn % ROTATION else ():
+            case.add_marker("chaos")
+
+
 def chaos_sample(items, count):
     """Choose tests first and cases second, so that a large table does not crowd out the other tests."""
     random, by_test = Random(SEED), defaultdict(list)
@@ -116,7 +132,9 @@ def chaos_sample(items, count):
 @pytest.hookimpl(tryfirst=True)  # before pytest applies -m
 def pytest_collection_modifyitems(config, items):
     named = {config.invocation_params.dir / each.partition("::")[0] for each in config.args}
-    apply_sample_markers([item for item in items if item.path not in named])
+    unnamed = [item for item in items if item.path not in named]
+    apply_sample_markers(unnamed)
+    apply_rotation(unnamed)
     kinds, extra = PARTS[config.option.part or "all"], chaos_sample(items, config.option.chaos_sample)
     selected, deselected = [], []
     for item in items:

@@ -35,6 +35,7 @@ def suspended(training, lighthouse):
     return lighthouse.frozen()
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("outage", [cut_off, suspended])
 @pytest.mark.parametrize(

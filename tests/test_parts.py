@@ -90,3 +90,13 @@ def test_a_sample_covers_each_row_and_column_and_leaves_the_other_cells_to_chaos
     others = cells("-m", "chaos")
     assert len(others) == 20 and not others & chosen
     assert cells(name="test_suite.py") == chosen | others
+
+
+def test_three_seeds_in_a_row_run_each_rotating_test_once(job):
+    marked = "@pytest.mark.slow\n@pytest.mark.rotating\ndef test_{}(): pass\n"
+    suite = "import pytest\n" + "".join(map(marked.format, "abcdef"))
+    runs = [
+        re.findall(r"::test_(\w)$", run_pytest(job, suite, "--collect-only", seed=seed), re.MULTILINE)
+        for seed in range(3)
+    ]
+    assert sorted(runs) == [["a", "d"], ["b", "e"], ["c", "f"]]

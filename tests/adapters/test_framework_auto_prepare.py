@@ -110,6 +110,7 @@ def run_job(directory, *command, ranks=1):
     return log
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 def test_two_replicas_match_one_plain_process_with_twice_the_batch(script, tmp_path, monkeypatch):
     for name, value in {"SAMPLES": "32", "BATCH": "2", "RANKS": "2"}.items():

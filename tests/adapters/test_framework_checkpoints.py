@@ -233,6 +233,7 @@ def forkserver():
         yield forkserver
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("framework", "options"),

@@ -87,6 +87,7 @@ def assert_matches_reference(framework, data, directory, results):
     return len(steps)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("framework", "mode", "data"),
     [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.chaos) for row in product(*TABLE)],

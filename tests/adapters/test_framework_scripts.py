@@ -113,6 +113,7 @@ def test_step_and_epoch_hooks_still_apply_after_a_restarted_replicas_warm_up_ste
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
+@pytest.mark.rotating
 def test_accelerate_lr_schedule_and_early_stopping_are_unaffected_by_a_killed_replica(compare):
     """The final learning rate and the step at which ``set_trigger()`` stops training match the baseline."""
     plain, results = compare("accelerate_recipe", ranks=2)

@@ -81,6 +81,11 @@ FIRST_OF_WORKERS = "Running train.py with 2 workers on <host>."
 CONTINUES = "Training continues on 1 of 2 replicas."
 BACK = "step <n>: replica 1 is back after <time>, healed from replica 0. No steps were lost."
 REPORT = "<n> % goodput. Report: <*>out/report.html"
+SLOW_START = re.compile(
+    r"^(\[replica \d\] |)procguard-run: Possible hang .* after the workers started\).*\n(\1(Stack of|  ).*\n)*",
+    re.MULTILINE,
+)
+"""The correct warning if a loaded machine takes longer to start the workers than a short timeout."""
 KILL = "os.kill(os.getpid(), 9)"
 
 
@@ -143,7 +148,14 @@ def test_a_replicas_failure_and_its_recovery_take_one_line_each(start, fault, op
     job.read_until("is back")
     job.finish()
     last = f"Finished at step <n> in <time>. 1 failure, {REPORT}"
-    job.expect(0, FIRST, f"step <n>: replica 1 (<host>) {what}. {CONTINUES}", BACK, last)
+    job.expect(
+        0,
+        FIRST,
+        f"step <n>: replica 1 (<host>) {what}. {CONTINUES}",
+        BACK,
+        last,
+        edit=partial(SLOW_START.sub, ""),
+    )
 
 
 def test_a_diverged_replica_is_named_once_with_its_host(start, tmp_path):
@@ -380,7 +392,14 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
     job.read_until("caught up")
     job.finish()
     last = "Finished at step 8 in <time>. 1 failure<*>"
-    job.expect(0, FIRST_OF_WORKERS, *lines, "step 8: training has caught up after <time>.", last)
+    job.expect(
+        0,
+        FIRST_OF_WORKERS,
+        *lines,
+        "step 8: training has caught up after <time>.",
+        last,
+        edit=partial(SLOW_START.sub, ""),
+    )
 
 
 def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(job, tmp_path):

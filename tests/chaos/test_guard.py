@@ -33,6 +33,7 @@ def measure_recovery_duration(tmp_path_factory: pytest.TempPathFactory) -> Recov
     return length
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(MOMENTS))
 @pytest.mark.parametrize("recovery_options", ALL_RULES, ids=str)

@@ -12,6 +12,7 @@ from tests.compatibility.release import HERE, LATEST, PREVIOUS, WITH_JOB_KEY
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore")  # raised by Accelerate
 @pytest.mark.parametrize("release", [PREVIOUS, LATEST, WITH_JOB_KEY])

@@ -126,6 +126,7 @@ def test_every_script_in_the_examples_directory_has_a_test_case():
     assert found == {*EXAMPLES, "guarded_worker.py", "finetune_with_trl.py"}
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name",

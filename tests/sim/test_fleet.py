@@ -37,6 +37,7 @@ def lines(schedule: Schedule) -> list[str]:
     return trace
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first_seed", range(1, 31, 10))
 def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first_seed: int) -> None:

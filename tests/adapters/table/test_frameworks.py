@@ -37,6 +37,7 @@ def reset_accelerate():
     GradientState._reset_state()
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1, per="script")
 @pytest.mark.parametrize(
     ("script", "restart"),

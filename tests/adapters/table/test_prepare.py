@@ -65,6 +65,7 @@ def test_only_the_stated_wrong_result_is_an_expected_failure(tmp_path, monkeypat
         check(script, "resume_mid_epoch", tmp_path / "other", None)
 
 
+@pytest.mark.rotating
 @pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(

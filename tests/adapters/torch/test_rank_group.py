@@ -72,6 +72,7 @@ os.read(0, 1)
 """
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("named", "nccl"), [("isolated", "fabric"), ("isolated", ""), ("fabric", "isolated")]

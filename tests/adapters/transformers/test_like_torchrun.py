@@ -62,6 +62,7 @@ def through_failures(new_job, program, ranks, **options):
     return results
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("program", "ranks", "options"),
     [

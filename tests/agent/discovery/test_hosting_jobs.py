@@ -123,6 +123,7 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     assert "lost together with the lighthouse" in (tmp_path / "shared" / "report.html").read_text()
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_successor(run, tmp_path):
     options = "--replicas=3", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={master_port()}"

@@ -2,6 +2,7 @@
 
 A pause lasts until the test creates the file ``go``.
 """
+
 from __future__ import annotations
 
 import gc

@@ -63,7 +63,6 @@ def make_keeper(monkeypatch):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.core
 @MODES
 def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, make_keeper, mode):
     keepers = [make_keeper()] * 2

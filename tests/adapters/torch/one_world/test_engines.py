@@ -21,6 +21,7 @@ def assert_resumes(world):
     assert world.result("saved", faults=FAULTS, CHECKPOINTS="run") == world.result("plain")
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "features",

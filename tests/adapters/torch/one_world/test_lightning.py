@@ -53,6 +53,7 @@ def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     assert "cannot be restored: module.network.middle.1, trainer.optimizers.0." in world.output
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("features", ["layers", "layers flat", "layers recomputed"])
 def test_the_fsdp_strategy_resumes_exactly(features, job, server):

@@ -73,6 +73,7 @@ def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server
     assert (result["steps"], result["average"][1:]) == (18, [18, [0, 6, 12]])
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("features", ["fsdp1", "fsdp1 flat", "fsdp2", "fsdp2 best"])
 def test_the_fsdp_options_resume_exactly(features, job, server):

@@ -119,6 +119,7 @@ def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_a
         assert_weights(result["weights"], expected)
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.integration
 @pytest.mark.parametrize(

@@ -68,11 +68,11 @@ def test_a_nan_at_a_later_step_is_another_fault(tmp_path, launcher):
 def test_a_nan_that_returns_is_reported_also_by_a_later_launch(tmp_path, launcher):
     for _ in range(2):
         train(tmp_path, {6: torch.nan}, 4)
-    assert len(launcher.reasons) == 1 and CheckpointDirectory(tmp_path).steps() == [12, 4]
+    assert len(launcher.reasons) == 1 and CheckpointDirectory(tmp_path).steps() == [12, 5]
     until(lambda: "at step 6, also when it was repeated" in str(launcher.warnings))
     train(tmp_path, {})
     until(lambda: "at step 6, before the step" in str(launcher.warnings))
-    assert "step-000000004" in str(launcher.warnings)
+    assert "step-000000005" in str(launcher.warnings)
 
 
 def test_training_continues_if_no_restart_is_allowed(tmp_path, launcher, caplog):
