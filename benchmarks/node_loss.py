@@ -1,7 +1,8 @@
 """What the loss of a node costs, compared with torchrun and ``async_save``, and what mirrors cost.
 
 Nodes are namespaces with two ranks each. A node is lost by cutting its link and then killing its processes.
-ProcGuard has default settings. Needs root and iproute2.
+ProcGuard has default settings, except that only the "warm spare" case has warm restarts. Needs
+root and iproute2.
 """
 
 from __future__ import annotations
@@ -34,14 +35,12 @@ WINDOW_STEPS, COPY_STEPS = 100, 5
 START_S, LIMIT_S = 300.0, 90.0
 PAUSE_S_MAX, REPEATED_MAX, SLOWDOWN_MAX = 20.0, 2, 1.03
 WARM_RATIO_MAX = 0.35
-IMPORT_STEPS = 30
-"""The time that a spare gets to import PyTorch and become warm."""
 
 Commit = dict[str, Any]
 LAUNCH = (f"--nproc-per-node={RANKS}", "-m", "benchmarks.node_loss_worker")
-PROCGUARD = ("procguard-run", f"--nnodes={NODES}", "--checkpoint-dir=shared")
+PROCGUARD = ("procguard-run", f"--nnodes={NODES}", "--checkpoint-dir=shared", "--log-dir=logs")
 REPLICAS, WORLD = (*PROCGUARD, f"--replicas={NODES}", *LAUNCH, "replicas"), (*PROCGUARD, *LAUNCH, "snapshot")
-WARM_WORLD = (*PROCGUARD, "--warm-restart", *LAUNCH, "snapshot")
+COLD_WORLD = (*PROCGUARD, "--no-warm-restart", *LAUNCH, "snapshot")
 
 
 def torchrun(nodes: str) -> tuple[str, ...]:
@@ -101,6 +100,10 @@ class Job:
         commits = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
         return [each for each in commits if host is None or each["host"] == host_name(host)]
 
+    def ready_standbys(self) -> int:
+        logs = (path.read_text() for path in self._directory.glob("logs/*/events.jsonl"))
+        return sum(each.rfind("standby ready") > each.rfind("standby importing") for each in logs)
+
     def wait(self, condition: Callable[[], object], limit_s: float) -> bool:
         deadline = time.monotonic() + limit_s
         while not (is_met := bool(condition())) and time.monotonic() < deadline:
@@ -146,9 +149,9 @@ def lose_shard(command: Sequence[str], trial: int) -> Cost | None:
     """Lose node 1 while a spare waits. The trials are spread over the interval of ``async_save``."""
     with running(command) as job:
         job.hosts.start(NODES, command)
+        if command == WORLD and not job.wait(lambda: job.ready_standbys() > NODES, START_S):
+            raise click.ClickException(f"not every node has a standby:\n{job.log(NODES)[-2000:]}")
         job.await_steps(2 * SAVE_EVERY + 2 * trial)
-        if command == WARM_WORLD:
-            job.await_steps(IMPORT_STEPS)
         cost = job.lose(1)
         logs = job.log(0) + job.log(NODES)
         return cost and cost._replace(has_read_disk="Resuming from the checkpoint" in logs)
@@ -173,8 +176,8 @@ def measure_node_0(report: Report, trials: int) -> None:
 
 
 def measure_shard(report: Report, trials: int) -> None:
-    costs = add_losses(report, "shard, ProcGuard", [lose_shard(WORLD, at) for at in range(trials)])
-    warm = add_losses(report, "shard, warm spare", [lose_shard(WARM_WORLD, at) for at in range(trials)])
+    costs = add_losses(report, "shard, ProcGuard", [lose_shard(COLD_WORLD, at) for at in range(trials)])
+    warm = add_losses(report, "shard, warm spare", [lose_shard(WORLD, at) for at in range(trials)])
     plain = add_losses(
         report, "shard, torchrun", [lose_shard(torchrun(str(NODES)), at) for at in range(trials)]
     )
@@ -191,7 +194,7 @@ def measure_mirrors(report: Report, trials: int) -> None:
     """Compare mean step times, because pacing may spread a copy's cost unevenly over the steps."""
     step_s: dict[str, float] = {}
     bytes_per_s = 0.0
-    for name, command in (("off", ("env", "PROCGUARD_MIRRORS=0", *WORLD)), ("on", WORLD)):
+    for name, command in (("off", ("env", "PROCGUARD_MIRRORS=0", *COLD_WORLD)), ("on", COLD_WORLD)):
         with running(command) as job:
             # The limit slows the step, so the rate is calibrated on the limited link.
             for _ in range(0 if bytes_per_s else 3):

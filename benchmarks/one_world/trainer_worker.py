@@ -1,0 +1,75 @@
+"""An ordinary Transformers script that trains until it is stopped: ``trainer_worker SAVE_STEPS``.
+
+With a positive SAVE_STEPS, it saves and resumes the Trainer's own checkpoints. ``trainer_job`` controls it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
+
+VOCABULARY, TOKENS, BATCH = 4096, 128, 4
+
+
+class Control(TrainerCallback):  # type: ignore[misc]
+    """Records when each step begins, and carries out the benchmark's orders for it."""
+
+    def __init__(self) -> None:
+        self._paused_s, monotonic = 0.0, time.monotonic
+        # A pause must not count as training time, of which snapshots may take a share.
+        time.monotonic = lambda: monotonic() - self._paused_s
+
+    def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        step, is_last_rank = state.global_step, args.process_index == args.world_size - 1
+        if is_last_rank:
+            with open("journal.jsonl", "a", encoding="utf-8") as file:
+                print(json.dumps([step, time.monotonic()]), file=file)
+        paused_at = time.perf_counter()
+        while os.path.exists(f"pause-{step}"):
+            time.sleep(0.002)
+        self._paused_s += time.perf_counter() - paused_at
+        if is_last_rank and (fault := Path(f"fault-{step}")).exists():
+            kind = fault.read_text(encoding="utf-8")
+            fault.unlink()
+            if kind == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise RuntimeError("injected fault")
+
+
+def main() -> None:
+    torch.manual_seed(0)
+    save_steps = int(sys.argv[1])
+    config = LlamaConfig(
+        vocab_size=VOCABULARY,
+        hidden_size=256,
+        intermediate_size=768,
+        num_hidden_layers=4,
+        num_attention_heads=4,
+    )
+    rows = [{"input_ids": row, "labels": row} for row in torch.randint(VOCABULARY, (4096, TOKENS))]
+    arguments = TrainingArguments(
+        "output",
+        max_steps=10**6,
+        per_device_train_batch_size=BATCH,
+        use_cpu=True,
+        ddp_find_unused_parameters=False,
+        save_strategy="steps" if save_steps else "no",
+        save_steps=save_steps,
+        save_total_limit=2,
+        report_to=[],
+        disable_tqdm=True,
+    )
+    trainer = Trainer(LlamaForCausalLM(config), arguments, train_dataset=rows, callbacks=[Control()])
+    trainer.train(resume_from_checkpoint=any(Path("output").glob("checkpoint-*")) or None)
+
+
+if __name__ == "__main__":
+    main()
