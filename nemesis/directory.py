@@ -25,6 +25,10 @@ Action = Literal[
     "nan_weight",
     "wrong",
     "stop_job",
+    "slow",
+    "suspend",
+    "block",
+    "mismatch",
 ]
 
 
@@ -36,6 +40,8 @@ class Order(msgspec.Struct):
     delay_s: float = 0.0
     """The delay of a ``kill``. The rank keeps running until then."""
     repeat: bool = False
+    started_after: float = 0.0
+    """A worker that has started before this time ignores the order."""
 
 
 class Directory:
@@ -60,6 +66,10 @@ class Directory:
     def order(self, replica: int, rank: int, point: Point) -> Path:
         """Return the path of a rank's order."""
         return self.path / f"order.{replica}.{rank}.{point}"
+
+    def host_order(self, host: str, point: Point) -> Path:
+        """Return the path of the order for whichever rank runs on a host."""
+        return self.path / f"order.{host}.{point}"
 
     def cancel_orders(self) -> None:
         """Remove all pending and repeating orders."""

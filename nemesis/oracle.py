@@ -64,7 +64,10 @@ def unexpected(found: list[str], limitation: Limitation | None) -> list[str]:
 
 def check_weights(run: Run) -> Iterator[str]:
     """Every rank's weights equal the reference after every commit, and at the end."""
-    events = run.events("commit", "final")
+    began, ended = _nan_period(run)
+    events = [
+        each for each in run.events("commit", "final") if not (began < each.time < ended and _has_nan(each))
+    ]
     # After a rollback, the corrupted step can have the number of an earlier, correct one.
     corrupted_at = min((event.began for event in events if event.corrupted), default=math.inf)
     before, after = run.reference, run.corrupted_reference or run.reference
@@ -81,6 +84,18 @@ def check_weights(run: Run) -> Iterator[str]:
             f"{run.episode_at(first.time).fault}: the weights of replica {first.replica}, rank {first.rank} "
             f"differ from {source} at step {first.step} ({len(wrong)} mismatches in all)"
         )
+
+
+def _nan_period(run: Run) -> tuple[float, float]:
+    """Return when one world got an injected NaN and when it restarted, or an empty period."""
+    if Feature.ONE_WORLD not in run.plan.features or not any("nan-" in each for each in run.plan.faults):
+        return 0.0, 0.0
+    began = min((event.time for event in run.events("obeyed")), default=math.inf)
+    return began, min((event.time for event in run.events("start") if event.time > began), default=began)
+
+
+def _has_nan(event: Event) -> bool:
+    return any(None in piece for _, piece in event.weights)
 
 
 def _matches(event: Event, expected: Sequence[float], tolerance: float) -> bool:

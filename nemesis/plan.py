@@ -37,6 +37,8 @@ class Feature(Enum):
     """Default settings and no replicas. The faults are those of ``one_world.schedule``."""
     OVERLAP = "overlap"
     """The faults are those of ``overlap.schedule``."""
+    SHORT_TIMEOUT = "short timeout"
+    """Shortens the ``Checkpointer``'s timeout, for a hang that only the timeout ends."""
     SPARE = "spare"
     """An extra node waits when the faults begin."""
     LOADER_WORKER = "loader worker"

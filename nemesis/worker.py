@@ -29,6 +29,7 @@ class Worker:
         self.plan = self.directory.read_plan()
         self.replica, self.rank = int(os.environ.get("REPLICA_GROUP_ID", "0")), int(os.environ["RANK"])
         self.world_size = int(os.environ["WORLD_SIZE"])
+        self._started_at = time.monotonic()
         self.log("start")
 
     def log(self, kind: Kind, step: int = 0, **fields: Any) -> None:
@@ -56,8 +57,9 @@ class Worker:
     def inject_ordered_fault(self, point: Point, step: int = 0) -> Action | None:
         """Carry out any fault order for ``point`` and return its action. The script handles some actions."""
         path = self.directory.order(self.replica, self.rank, point)
+        path = path if path.exists() else self.directory.host_order(socket.gethostname(), point)
         order = read(path, Order)
-        if order is None or step < order.from_step:
+        if order is None or step < order.from_step or self._started_at < order.started_after:
             return None
         if not order.repeat:
             path.unlink(missing_ok=True)
@@ -73,6 +75,14 @@ class Worker:
                 if order.action == "raise_with_thread":
                     threading.Thread(target=threading.Event().wait, daemon=False).start()
                 raise ValueError("injected fault")
+            case "slow":
+                time.sleep(2 * self.plan.settings.pace_s)
+            case "suspend":
+                signal.raise_signal(signal.SIGSTOP)
+            case "block":
+                threading.Event().wait()
+            case "mismatch":
+                torch.distributed.barrier()
             case "oom":
                 torch.empty(2**55)
         return order.action

@@ -13,14 +13,14 @@ from nemesis.bucket.job import BucketJob
 from nemesis.directory import Directory, publish
 from nemesis.node_loss.job import NodeJob
 from nemesis.observed_job import Abandoned
-from nemesis.one_world.job import WorldJob
+from nemesis.one_world.unhealthy import UnhealthyJob
 from nemesis.overlap.job import DiskJob, OutageJob
 from nemesis.plan import Feature
 
 
 def _job_class(features: frozenset[Feature]) -> type[NodeJob]:
     if Feature.ONE_WORLD in features:
-        return WorldJob
+        return UnhealthyJob
     if Feature.OVERLAP in features:
         return OutageJob if Feature.BUCKET in features else DiskJob
     return BucketJob if Feature.BUCKET in features else NodeJob

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 from contextlib import nullcontext
+from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,10 +15,13 @@ from nemesis.one_world import training
 from nemesis.plan import Feature
 from nemesis.worker import Worker
 
+SHORT_TIMEOUT = timedelta(seconds=30)
+
 
 def main(worker: Worker) -> None:
     """Train to the last step. The reference's plan has no ``Checkpointer``."""
     dist.init_process_group("gloo")
+    worker.inject_ordered_fault("load")
     module, dataset = training.build(worker)
     if worker.plan.layout.fsdp:
         from torch.distributed.fsdp import fully_shard  # slow to import
@@ -29,13 +34,18 @@ def main(worker: Worker) -> None:
     if Feature.CHECKPOINTER in worker.plan.features:
         from procguard.adapters.torch import Checkpointer
 
-        checkpointer = Checkpointer(None, model, optimizer, {"scheduler": scheduler})
+        options: dict[str, Any] = (
+            {"timeout": SHORT_TIMEOUT} if Feature.SHORT_TIMEOUT in worker.plan.features else {}
+        )
+        checkpointer = Checkpointer(None, model, optimizer, {"scheduler": scheduler}, **options)
     with checkpointer or nullcontext():
         step = checkpointer.step if checkpointer else 0
         while step < worker.last_step():
             rows = [dataset[index] for index in torch.randint(len(dataset), [problem.BATCH]).tolist()]
             optimizer.zero_grad()
-            model(**torch.utils.data.default_collate(rows))["loss"].backward()
+            action = worker.inject_ordered_fault("compute", step)
+            loss = model(**torch.utils.data.default_collate(rows))["loss"]
+            (loss * torch.nan if action == "nan" else loss).backward()
             optimizer.step()
             scheduler.step()
             step += 1

@@ -41,7 +41,8 @@ def violations(resumed, weights=reference):
 def test_each_mode_gets_every_kind_of_fault_with_three_ranks_or_more_on_several_nodes(mode):
     plans = [plan for plan in PLANS if mode in plan.features]
     kinds = {name.partition("-")[0] for plan in plans for name in plan.faults[0].split("+")}
-    assert kinds == {"crash", "lose", "term", "full"}
+    unhealthy = {"flaky", "drain", "usr2", "cut", "mismatch", "suspend", "slow", "stuck", "nan"}
+    assert kinds == {"crash", "lose", "term", "full", *(unhealthy if mode is Feature.CHECKPOINTER else ())}
     assert all(
         each.layout.replicas == 1 and each.layout.ranks >= 3 and each.layout.nodes > 1 for each in plans
     )
@@ -62,6 +63,24 @@ def test_a_restart_from_step_0_is_a_violation_although_its_weights_are_right():
 def test_a_difference_in_the_last_bit_is_a_violation():
     (violation,) = violations(REACHED, lambda step: [math.nextafter(reference(step)[0], 1)])
     assert f"at step {REACHED + 1}" in violation
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_allowed"),
+    [
+        ("obeyed commit start", True),
+        ("obeyed commit", False),
+        ("obeyed start commit", False),
+        ("commit start", False),
+    ],
+)
+def test_nan_weights_are_allowed_only_between_their_injection_and_the_next_restart(kinds, is_allowed):
+    plan = next(each for each in PLANS if "nan-" in each.faults[0])
+    journal = [
+        Event(kind, time, 0, 0, 1, 1, weights=[(0, [None])]) for time, kind in enumerate(kinds.split())
+    ]
+    run = oracle.Run(plan, Record(episodes=[Episode("start", 0.0)]), journal, b"", reference)
+    assert (not list(oracle.check_weights(run))) == is_allowed
 
 
 def test_an_expected_failure_is_strict_and_hides_no_other_violation():

@@ -190,7 +190,7 @@ def _explain(cause: Cause, nodes: Mapping[int, NodeSample]) -> Diagnosis:
 
 
 def _blame_links(links: Sequence[Sequence[str]]) -> Diagnosis:
-    texts = [f"the link between {first} and {second} is down" for first, second in links]
+    texts = [f"the link between {first} and {second} is down" for first, second in sorted(map(sorted, links))]
     ends = {host for link in links for host in link}
     return Diagnosis(join_truncated(texts), hosts=tuple(sorted(ends.intersection(*links) or ends)))
 

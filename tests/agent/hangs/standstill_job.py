@@ -33,6 +33,7 @@ class StandstillJob:
         self._job = job
         if nodes > 1:
             job.use_hosts(nodes)
+            del job.variables["TMPDIR"]  # each host has its own
         options = "--checkpoint-dir=run", f"--nnodes={nodes}", f"--nproc-per-node={3 // nodes}"
         common = {"arguments": [act], "launcher": (sys.executable, "-c", LAUNCHER)}
         common |= {"HOLD_S": HOLD_S} if is_quick else {}
@@ -40,7 +41,9 @@ class StandstillJob:
             job.launch(SCRIPT, *options, host=node if nodes > 1 else None, NODE=node, **common)
             for node in range(nodes)
         ]
-        job.until(lambda: all(job.lines(f"pid.{rank}") for rank in range(3)), "the ranks train", 600)
+        for launcher in self.launchers:
+            launcher.expect("Running")
+        job.until(lambda: all(job.lines(f"pid.{rank}") for rank in range(3)), "the ranks train", 300)
         self.pids = [int(job.lines(f"pid.{rank}")[0]) for rank in range(3)]
 
     def await_samples(self, count=3 * HOLD_S, cause=None):
