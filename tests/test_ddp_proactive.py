@@ -26,7 +26,7 @@ from tests.harness.process import REPOSITORY, Process
 from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 if importlib.util.find_spec("torch") is None:  # only the trainers import it
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)

@@ -82,7 +82,8 @@ CONTINUES = "Training continues on 1 of 2 replicas."
 BACK = "step <n>: replica 1 is back after <time>, healed from replica 0. No steps were lost."
 REPORT = "<n> % goodput. Report: <*>out/report.html"
 SLOW_START = re.compile(
-    r"^(\[replica \d\] |)procguard-run: Possible hang .* after the workers started\).*\n(\1(Stack of|  ).*\n)*",
+    r"^(\[replica \d\] |)procguard-run: Possible hang .* after the workers started\).*\n"
+    r"(\1(Stack of|  ).*\n)*",
     re.MULTILINE,
 )
 """The correct warning if a loaded machine takes longer to start the workers than a short timeout."""

@@ -17,9 +17,10 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from procguard.adapters.torch import Checkpointer
 from procguard.adapters.torch.state.data import progress, streams
 from tests.adapters.torch.one_world.scenarios.common import seed
+from tests.adapters.torch.one_world.worlds import World, serving
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
-SAMPLES, BATCH_SIZE = 1203, 8
+SAMPLES, BATCH_SIZE = 1204, 8
 LOADED = multiprocessing.Value("i")
 
 
@@ -135,7 +136,7 @@ LOADERS = {
 }
 
 
-@pytest.mark.sample(1, per="stream")
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
     "stream", [Counting, KeepsLoadedPosition, StateInIterator, Stateless, ForgetsItsBuffer, FailsToLoad]
@@ -159,6 +160,19 @@ def test_a_hugging_face_stream_continues_exactly(tmp_path, shuffles, dispatches,
         return accelerator.prepare(plain) if dispatches else plain
 
     check(create_loader, tmp_path, is_exact=not shuffles)
+
+
+@pytest.mark.integration
+@pytest.mark.sample(1)
+@pytest.mark.rotating
+@pytest.mark.parametrize("features", ["exact", "exact workers", "inexact"])
+def test_three_ranks_continue_a_stream_that_rank_0_reads_for_all(job, features):
+    with serving("accelerate", __name__) as server:
+        world = World(job, server, "dispatch", features)
+        assert world.result("stopped", 3, "SIGTERM:30,SIGTERM:50", CHECKPOINTS="run") == world.result(
+            "plain", 3
+        )
+    assert "another order" not in world.output
 
 
 def test_a_long_replay_shows_its_progress(tmp_path, monkeypatch, caplog):
