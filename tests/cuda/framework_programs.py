@@ -16,6 +16,7 @@ from tests.adapters import framework_reference
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, optimizer_of
 from tests.cuda.emulator import kernels
 from tests.cuda.programs import BATCH, GLOBAL_BATCH, die, is_last_rank, loss_of, run, weights
+from tests.cuda.snapshot_programs import lora
 from tests.harness.forkserver import serve
 
 STEPS = 4
@@ -132,4 +133,4 @@ def with_lightning(role):
 
 if __name__ == "__main__":
     kernels.install()
-    serve(lambda args: run(globals(), args))
+    serve(lambda args: run(globals() | {"lora": lora}, args))

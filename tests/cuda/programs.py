@@ -184,7 +184,7 @@ def with_checkpoints(mode, steps, dies_at=None, pinning_fails=False):
 
 def swapped_weights():
     """Add 1 to each weight per step, and swap other values in between. Return each checkpoint's values."""
-    model = torch.nn.Linear(WIDTH, 1024, bias=False).cuda()
+    model = torch.nn.Linear(512, 1024, bias=False).cuda()  # large enough for a background copy
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     model.weight.data.zero_()
     with Checkpointer("checkpoints", model, optimizer, checkpoint_every=1, keep_checkpoints=99) as saver:
@@ -198,7 +198,7 @@ def swapped_weights():
             model.weight.data.fill_(step)
     directory, values = CheckpointDirectory(Path("checkpoints")), {}
     for step in directory.steps():
-        saved = {"model": {"weight": torch.empty(1024, WIDTH)}}
+        saved = {"model": {"weight": torch.empty(1024, 512)}}
         dcp.load(saved, checkpoint_id=directory.dir_of(step), no_dist=True)
         values[step] = saved["model"]["weight"].unique().tolist()
     return values

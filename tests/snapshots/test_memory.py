@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import sys
+from contextlib import closing
+from subprocess import PIPE, Popen
+
 import pytest
 
-from procguard.snapshots.memory import spare_bytes
+from procguard.snapshots.memory import peak_file, spare_bytes
+from procguard.snapshots.server.core import SnapshotServer
 from procguard.snapshots.slots import Slot
+from tests.harness.waiting import until
 
 MIB = 1 << 20
 MACHINE = {
@@ -43,3 +50,31 @@ def test_allocating_a_snapshot_buffer_raises_if_spare_memory_runs_out_midway():
             slot.reserve(1 << 39, lambda: next(spare))
     finally:
         slot.close()
+
+
+WORKER = """
+import mmap, sys
+from procguard.snapshots.memory import below_peak_bytes
+
+with open(sys.argv[1], "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as weights:
+    sum(weights[:: mmap.PAGESIZE])
+    activations = b"x" * (32 << 20)
+    print(flush=True)
+    input()
+del activations
+print(below_peak_bytes())
+"""
+
+
+def test_the_peak_of_a_worker_counts_its_own_memory_but_no_mapped_file(tmp_path):
+    with (tmp_path / "weights").open("wb") as file:
+        file.truncate(64 * MIB)
+    command, pipes = [sys.executable, "-c", WORKER, tmp_path / "weights"], {"stdin": PIPE, "stdout": PIPE}
+    with (
+        closing(SnapshotServer()) as server,
+        Popen(command, env=os.environ | server.environment, **pipes) as worker,
+    ):
+        worker.stdout.readline()
+        server.measure_memory(lambda: [worker.pid])
+        until(peak_file(*server.environment.values(), worker.pid).exists)
+        assert 24 * MIB < int(worker.communicate(b"\n")[0]) < 40 * MIB

@@ -138,6 +138,8 @@ def _copy(target, source, non_blocking=False):
             other.wait_stream(stream)
         return target
     device, host = (target.device, source) if target.is_cuda else (source.device, target)
+    if host is target:
+        variable("downloaded_bytes").value += target.nbytes
     is_pinned = host.is_pinned()
     into = _alias(target) if target.is_cuda else target.data
     out_of = source.data if host is source and is_pinned else _as_argument(source)

@@ -25,6 +25,8 @@ extern "C" {
 std::atomic<long> host_synchronizations{0};
 std::atomic<long> interpreter_exits{0};
 std::atomic<long> pinning_fails{0};
+std::atomic<long> pinned_bytes{0};      // by cudaHostRegister
+std::atomic<long> downloaded_bytes{0};  // by copies of tensors from a device to the host
 }
 
 struct CUevent_st {
@@ -283,6 +285,7 @@ cudaError_t cudaFreeHost(void* pointer) { return release(pointer); }
 
 cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
   if (pinning_fails) return last_error = cudaErrorMemoryAllocation;
+  pinned_bytes += bytes;
   return remember(pointer, bytes, cudaMemoryTypeHost);
 }
 

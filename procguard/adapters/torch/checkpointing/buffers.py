@@ -17,6 +17,8 @@ from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
 
 RESERVED_METADATA_BYTES = 64 << 10
+SLACK_BYTES_MIN, SLACK_BYTES_MAX = 128 << 10, 64 << 20
+"""A mapping has room for a state that grows, because mapping and pinning it again takes seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -29,43 +31,54 @@ class Buffer:
         self.chunks: tuple[Chunk, ...] | None = None
         self.views: dict[str, torch.Tensor] = {}
         """The views by tensor key. Tied tensors share their memory, and have only one entry."""
-        self.memory = memoryview(b"")
-        self.frozen: dict[str, Chunk] = {}
-        """The chunks of those views that hold frozen parameters."""
-        self.holds: dict[str, object] = {}
-        """Identifies the content of each frozen parameter's view. See ``FrozenParameters``."""
+        self.holds: dict[str, str] = {}
+        """The content IDs of the views that hold frozen parameters. See ``FrozenParameters``."""
+        self._places: dict[str, Chunk] = {}
+        self._whole: torch.Tensor | None = None
+        self._wants_pinning = False
         self._unpin: Callable[[], Any] = lambda: None
 
-    def allocate(
-        self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pin_memory: bool
-    ) -> None:
-        """Allocate and map the memory for ``chunks``, which end at byte ``end``, or raise ``MemoryError``."""
+    def fits(self, end: int, pin_memory: bool) -> bool:
+        return self._whole is not None and end <= len(self._whole) and (self._wants_pinning or not pin_memory)
+
+    def allocate(self, end: int, spare_bytes: Callable[[], int], pin_memory: bool) -> None:
+        """Allocate and map at least ``end`` bytes, or raise ``MemoryError``. The content stays."""
         self.unmap()
-        self.slot.reserve(end + RESERVED_METADATA_BYTES, spare_bytes)
+        size = end + min(max(end // 64, SLACK_BYTES_MIN), SLACK_BYTES_MAX)
+        self.slot.reserve(size + RESERVED_METADATA_BYTES, spare_bytes)
         try:
-            memory = mmap.mmap(self.slot.descriptor, end, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            memory = mmap.mmap(self.slot.descriptor, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
             raise MemoryError(str(error)) from None
-        whole = torch.frombuffer(memory, dtype=torch.uint8)
+        self._whole, self._wants_pinning = torch.frombuffer(memory, dtype=torch.uint8), pin_memory
         if pin_memory:
-            self._pin(whole)
-        for chunk in {each.start: each for each in chunks}.values():
-            view = whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
-            self.views[chunk.key] = view.view(chunk.sizes)
-            if chunk.is_frozen:
-                self.frozen[chunk.key] = chunk
-        self.chunks, self.memory = chunks, memoryview(memory)
+            self._pin(self._whole)
+
+    def arrange(self, chunks: tuple[Chunk, ...]) -> None:
+        """Create the views. Only a chunk that stays in its place keeps its view and its content ID."""
+        assert self._whole is not None
+        first_at = {each.start: each for each in reversed(chunks)}
+        places = {each.key: each for each in reversed(first_at.values())}
+        for key, chunk in self._places.items():
+            if places.get(key) != chunk:
+                self.views.pop(key, None)
+                self.holds.pop(key, None)
+        for key, chunk in places.items():
+            if key not in self.views:
+                view = self._whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
+                self.views[key] = view.view(chunk.sizes)
+        self.chunks, self._places = chunks, places
 
     def copy_of(self, keys: list[str], sources: Mapping[str, torch.Tensor]) -> Copy:
         return Copy([self.views[key] for key in keys], [sources[key] for key in keys])
 
     def unmap(self) -> None:
         self._unpin()
-        self.chunks, self.views = None, {}
-        self.memory, self.frozen, self.holds = memoryview(b""), {}, {}
+        self.chunks, self.views, self._whole = None, {}, None
 
     def release(self) -> None:
         self.unmap()
+        self.holds = {}
         self.slot.release()
 
     def _pin(self, whole: torch.Tensor) -> None:

@@ -1,17 +1,18 @@
-"""Splits a state dict into structure and tensors for a snapshot, and assigns the tensors to ranks."""
+"""Splits a state dict into structure and tensors for a snapshot."""
 
 from __future__ import annotations
 
 import base64
 import math
+from bisect import bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from operator import attrgetter
+from itertools import compress, count, islice
+from operator import attrgetter, ne
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import subclasses
@@ -19,10 +20,8 @@ from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.client.healing.stream import DEPTH_MAX
 from procguard.errors import UnsupportedState
-from procguard.snapshots.format import Chunk, KeyPath
-from procguard.snapshots.slots import DATA_START
+from procguard.snapshots.format import KeyPath
 
-ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 _metadata_of = attrgetter("shape", "dtype", "layout", "is_meta")
@@ -65,11 +64,25 @@ class _CacheEntry(NamedTuple):
     """The sharding specification of a DTensor, or None."""
 
 
+class _Signature(NamedTuple):
+    """Equal for two state dicts only if they have the same description."""
+
+    columns: tuple[Sequence[Any], ...]
+    """The path, the metadata and the sharding specification of each tensor."""
+    roles: object
+    """Which parameters exist, and which of them are frozen."""
+    aliases: dict[int, int]
+
+    def common_tensors(self, other: _Signature) -> int:
+        """Return how many leading tensors are described identically, apart from their aliases."""
+        return min(map(_common_length, self.columns, other.columns)) if self.roles == other.roles else 0
+
+
 class _Description(NamedTuple):
     """All tensors of a state dict, in the order of its traversal."""
 
-    signature: object
-    """Equal for two state dicts only if they have the same description."""
+    signature: _Signature
+    entries: list[_CacheEntry]
     nodes: list[list[Any]]
     keys: list[str]
     trained: frozenset[str]
@@ -109,12 +122,11 @@ class Capturer:
     ) -> None:
         self._model, self._only_this_rank, self._holders_of = model, (rank,), holders_of
         self._shardings: dict[Any, _Sharding] = {}
-        self._cache: dict[KeyPath, _CacheEntry] = {}
-        self._last = _Description(None, [], [], frozenset(), [], {}, {})
+        self._last = _Description(_Signature((), None, {}), [], [], [], frozenset(), [], {}, {})
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
-        structure, paths, tensors = self._traverse(state)
+        structure, paths, tensors, starts = self._traverse(state)
         data: Sequence[torch.Tensor] = tensors
         specs: Sequence[Any] = (None,) * len(tensors)
         if not {*map(type, tensors)} <= {*PLAIN_TENSOR_TYPES}:
@@ -126,29 +138,44 @@ class Capturer:
                 _dense(each, path)  # raises, because it has no address
         parameters = self._model.parameters
         frozen = [name for name, each in parameters.items() if not each.requires_grad]
-        signature = paths, metadata, specs, len(parameters), frozen, (aliases := _aliases(data))
+        signature = _Signature((paths, metadata, specs), (len(parameters), frozen), _aliases(data))
         if signature != self._last.signature:
-            self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True), aliases)
-            structure, _, _ = self._traverse(state)
+            used = self._last.nodes
+            self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True))
+            # Usually only the data position has other tensors, and the entries before it are right.
+            kept = bisect_right(starts, _common_length(used, self._last.nodes)) - 1
+            rest = self._traverse(dict(islice(state.items(), kept, None)), starts[kept])[0]
+            structure[1 + 2 * kept :] = rest[1:]
         last = self._last
         tensors_by_key, data_by_key = (dict(zip(last.keys, each, strict=True)) for each in (tensors, data))
         return Capture(
             structure, last.shards, tensors_by_key, data_by_key, last.trained, last.paths, last.aliases
         )
 
-    def _traverse(self, state: dict[str, Any]) -> tuple[Any, list[KeyPath], list[torch.Tensor]]:
-        """Return the structure and the tensors. The structure is right if the last description still is."""
+    def _traverse(
+        self, state: dict[str, Any], first: int = 0
+    ) -> tuple[list[Any], list[KeyPath], list[torch.Tensor], list[int]]:
+        """Return the structure, the tensors with their paths, and how many tensors precede each entry.
+
+        The structure is right if the last description, from its tensor ``first``, still is.
+        """
         self._paths: list[KeyPath] = []
         self._tensors: list[torch.Tensor] = []
-        self._placeholders = iter(self._last.nodes)
+        self._placeholders = iter(self._last.nodes[first:])
+        structure, starts = ["dict"], [0]
         try:
-            return self._node(state, ()), self._paths, self._tensors
+            for key, value in state.items():
+                structure += self._node({key: value}, ())[1:]
+                starts.append(len(self._paths))
+            return structure, self._paths, self._tensors, starts
         finally:
             self._tensors = []
 
     def _node(self, value: Any, path: KeyPath) -> Any:
         kind = type(value)
-        if isinstance(value, torch.Tensor):
+        if kind is str and value.isascii():
+            return value
+        if kind is not dict and isinstance(value, torch.Tensor):
             if subclasses.is_wrapper(value):
                 return self._node(subclasses.flatten(value), path)
             return self._tensor(value, path)
@@ -192,18 +219,16 @@ class Capturer:
         return next(self._placeholders, None)
 
     def _describe_all(
-        self,
-        signature: object,
-        found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]],
-        aliases: dict[int, int],
+        self, signature: _Signature, found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]]
     ) -> _Description:
-        cache: dict[KeyPath, _CacheEntry] = {}
-        taken: set[str] = set()
-        for path, tensor, data, spec in found:
-            parameter = self._model.parameter_at(path)
-            is_frozen = parameter is not None and path[0] == "model" and not parameter.requires_grad
+        last, aliases = self._last, signature.aliases
+        kept = signature.common_tensors(last.signature)
+        entries, taken = last.entries[:kept], set(last.keys[:kept])
+        cache = {last.paths[each.shard.key]: each for each in last.entries[kept:]}
+        for path, tensor, data, spec in islice(found, kept, None):
+            parameter, is_frozen = self._model.parameter_at(path), self._model.is_frozen_at(path)
             fingerprint = _metadata_of(data), spec, parameter is not None, is_frozen
-            entry = self._cache.get(path)
+            entry = cache.get(path)
             if entry is None or entry.fingerprint != fingerprint or entry.shard.key in taken:
                 key = ".".join(map(str, path))
                 while key in taken:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
@@ -212,9 +237,8 @@ class Capturer:
                 entry = _CacheEntry(
                     fingerprint, node, shard._replace(is_frozen=is_frozen), parameter is not None, spec
                 )
-            cache[path] = entry
+            entries.append(entry)
             taken.add(entry.shard.key)
-        self._cache, entries = cache, list(cache.values())
         shards, nodes = [each.shard for each in entries], [each.node for each in entries]
         keys, references = [each.key for each in shards], set()
         for index, first in aliases.items():
@@ -229,11 +253,12 @@ class Capturer:
                 references.add(tied.shard.key)
         return _Description(
             signature,
+            entries,
             nodes,
             keys,
             frozenset(each.shard.key for each in entries if each.is_trained),
             [each for each in shards if 0 not in each.sizes and each.key not in references],
-            dict(zip(keys, cache, strict=True)),
+            dict(zip(keys, signature.columns[0], strict=True)),
             {keys[index]: keys[first] for index, first in aliases.items()},
         )
 
@@ -264,6 +289,11 @@ class Capturer:
         return self._shardings[key]
 
 
+def _common_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+    # Tuples compare their items by identity first, which skips the slow comparison of DTensor specifications.
+    return next(compress(count(), map(ne, zip(first), zip(second))), min(len(first), len(second)))
+
+
 def _local_data(tensor: torch.Tensor, path: KeyPath) -> tuple[torch.Tensor, Any]:
     """Return this rank's data of a tensor, and the sharding specification of a DTensor."""
     data, spec = tensor, None
@@ -282,51 +312,6 @@ def _aliases(tensors: Sequence[torch.Tensor]) -> dict[int, int]:
             if first.setdefault(view, index) != index:
                 aliases[index] = first[view]
     return aliases
-
-
-class Layout(NamedTuple):
-    chunks: tuple[Chunk, ...]
-    end: int
-    """The offset at which the chunks end."""
-    sources: tuple[int, ...]
-    """See ``Part.sources``."""
-
-
-def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> Layout:
-    """Return the chunks that this rank stores. ``nodes`` names each rank's node.
-
-    Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to
-    disk. The assignment is deterministic, so the ranks agree on it without communicating.
-    """
-    chunks: dict[str, Chunk] = {}
-    loads: dict[tuple[int, ...], tuple[Counter[int], Counter[str]]] = {}
-    end, sources, num_nodes = DATA_START, set(), len(set(nodes))
-    for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
-        if shard.same_as is not None:
-            if first := chunks.get(shard.same_as):
-                chunks[shard.key] = replace(first, key=shard.key)
-            continue
-        length, holders = math.prod(shard.sizes) * shard.dtype.itemsize, shard.holders
-        held, written = loads.setdefault(holders, (Counter(), Counter()))
-        owners: dict[str, int] = {}
-        for _, each in sorted((held[each], each) for each in holders):
-            owners.setdefault(nodes[each], each)
-        _, writer = min((written[node], node) for node in owners)
-        held.update(dict.fromkeys(owners.values(), length))
-        written[writer] += length
-        sources.add(owners[writer])
-        if owners[nodes[rank]] == rank:
-            box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
-            chunks[shard.key] = Chunk(
-                *box,
-                end,
-                length,
-                is_spare=writer != nodes[rank],
-                is_frozen=shard.is_frozen,
-                is_on_every_node=len(owners) == num_nodes > 1,
-            )
-            end += -(-length // ALIGNMENT) * ALIGNMENT
-    return Layout(tuple(chunks.values()), end, tuple(sorted(sources - {rank})))
 
 
 def offsets_of(tensor: Any) -> tuple[int, ...]:

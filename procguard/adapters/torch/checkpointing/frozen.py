@@ -1,8 +1,8 @@
-"""Lets a snapshot skip the frozen parameters that its buffer already holds.
+"""Proves that frozen parameters are unchanged, so that they are copied, compared and written only once.
 
 ``requires_grad=False`` only selects the candidates. Version counters miss writes through ``.data`` and NumPy,
-so the proof that a parameter is unchanged comes from the kernel. Without that proof, as on a GPU, the
-parameter is copied.
+so the proof comes from the kernel in host memory, and from a hash of all bytes on a GPU. A parameter without
+that proof is treated like any other tensor.
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ from __future__ import annotations
 import ctypes
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cached_property
+from operator import attrgetter
+from typing import NamedTuple
+from uuid import uuid4
 
 import torch
 
-from procguard.adapters.torch.checkpointing.buffers import Buffer
+from procguard.adapters.torch.checkpointing.saving.device_hashes import DeviceHasher, is_hashable
 from procguard.system.page_writes import PageWrites, Span, whole_pages
 
 WATCHED_BYTES_MIN = 128 << 10
@@ -24,29 +26,26 @@ WATCHES_MAX = 4096
 """Each watch can add two memory mappings, and Linux allows a process 65,530 by default."""
 PAUSE_MAX = 1024
 """The most snapshots for which a parameter that keeps changing stays unwatched."""
+_form_of = attrgetter("shape", "dtype", "device")
 
 _log = logging.getLogger(__name__)
 
 
-@dataclass(eq=False)
-class _Watch:
-    """A period in which the whole pages of a tensor have not changed."""
+class _Evidence(NamedTuple):
+    """It differs after any change to a tensor, except for a write to ``pages``."""
 
-    address: int
-    length: int
-    pages: Span
+    form: object
+    content: object
+    pages: Span | None
+
+
+class _Watch(NamedTuple):
+    """A period in which a tensor has not changed."""
+
+    content_id: str
+    evidence: _Evidence
     began: int
     """The number of the first snapshot in this period."""
-
-    @cached_property
-    def edges(self) -> list[tuple[int, int, memoryview]]:
-        """The offsets and bytes of both ends, which share their pages with other data.
-
-        The views do not own the memory. They are valid only while the tensor is at ``address``.
-        """
-        whole = memoryview((ctypes.c_char * self.length).from_address(self.address)).cast("B")
-        head, tail = (each - self.address for each in self.pages)
-        return [(0, head, whole[:head]), (tail, self.length, whole[tail:])]
 
 
 class FrozenParameters:
@@ -57,71 +56,68 @@ class FrozenParameters:
         self._pauses: dict[str, tuple[int, int]] = {}
         """By key, the number of the snapshot that watches it again, and the length of the next pause."""
         self._snapshots = 0
+        self._hasher = DeviceHasher()
 
     @cached_property
     def _pages(self) -> PageWrites | None:
         try:
             return PageWrites()
         except OSError as error:
-            _log.debug("Every snapshot copies the frozen parameters: %s", error)
+            _log.debug("Every snapshot copies the frozen parameters in host memory: %s", error)
             return None
 
-    def copy(self, buffer: Buffer, sources: Mapping[str, torch.Tensor]) -> set[str]:
-        """Bring frozen parameters up to date in ``buffer``. Return their keys; the caller copies the rest."""
+    def content_ids(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
+        """Return an ID for each tensor that can be tracked. A changed tensor never has an earlier ID."""
         self._snapshots += 1
-        candidates = {
-            key: data
-            for key, chunk in buffer.frozen.items()
-            if chunk.length >= WATCHED_BYTES_MIN and _is_plain_memory(data := sources[key])
-        }
-        if not candidates:
-            self._watches = {}
-            return set()
-        if (pages := self._pages) is None:
-            return set()
-        self._end_watches(pages, candidates)
-        done, memory = set(), buffer.memory
-        for key, data in candidates.items():
-            watch = self._watches.get(key) or self._begin_watch(pages, key, data)
-            if watch is not None and buffer.holds.get(key) is watch:
-                start = buffer.frozen[key].start
-                for first, end, content in watch.edges:
-                    memory[start + first : start + end] = content
-            elif watch is not None:
-                buffer.views[key].copy_(data.detach())
-                buffer.holds[key] = watch
-            else:
-                continue
-            done.add(key)
-        return done
+        found = self._evidence_of(
+            {key: data for key, data in tensors.items() if _can_track(data) and not self._is_paused(key)}
+        )
+        self._end_watches(found)
+        for key, evidence in found.items():
+            if key not in self._watches and not self._is_paused(key):
+                self._begin_watch(key, tensors[key], evidence)
+        return {key: watch.content_id for key, watch in self._watches.items()}
 
     def close(self) -> None:
         if pages := vars(self).get("_pages"):
             pages.close()
 
-    def _end_watches(self, pages: PageWrites, candidates: Mapping[str, torch.Tensor]) -> None:
+    def _evidence_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, _Evidence]:
+        found = {key: _evidence_on_host(data) for key, data in tensors.items() if data.is_cpu and self._pages}
+        on_device = {key: data for key, data in tensors.items() if data.is_cuda and is_hashable(data)}
+        try:
+            hashes = self._hasher.hashes(list(on_device.values()))
+        except torch.OutOfMemoryError:  # a copy needs no device memory
+            return found
+        for (key, data), content in zip(on_device.items(), hashes, strict=True):
+            found[key] = _Evidence(_form_of(data), content, None)
+        return found
+
+    def _end_watches(self, found: Mapping[str, _Evidence]) -> None:
         """This must precede any new watch, which erases the evidence for tensors that overlap it."""
         watches, self._watches = self._watches, {}
-        unwritten = pages.unwritten([watch.pages for watch in watches.values()])
-        for (key, watch), is_unwritten in zip(watches.items(), unwritten, strict=True):
-            if (data := candidates.get(key)) is None:
-                continue
-            if is_unwritten and data.data_ptr() == watch.address and data.nbytes == watch.length:
+        spans = [span for watch in watches.values() if (span := watch.evidence.pages)]
+        unwritten = self._pages.unwritten(spans) if spans and self._pages else []
+        written = {span for span, is_unwritten in zip(spans, unwritten, strict=True) if not is_unwritten}
+        for key, watch in watches.items():
+            if found.get(key) == watch.evidence and watch.evidence.pages not in written:
                 self._watches[key] = watch
-                continue
-            if self._snapshots - watch.began > PAUSE_MAX:
-                self._pauses.pop(key, None)
-            self._pause(key)
+            elif key in found:
+                if self._snapshots - watch.began > PAUSE_MAX:
+                    self._pauses.pop(key, None)
+                self._pause(key)
 
-    def _begin_watch(self, pages: PageWrites, key: str, data: torch.Tensor) -> _Watch | None:
-        if self._snapshots < self._pauses.get(key, (0, 0))[0] or len(self._watches) >= WATCHES_MAX:
-            return None
-        span = whole_pages(data.data_ptr(), data.nbytes)
-        if data.is_pinned() or not pages.watch(span):  # a device can write to pinned memory
-            self._pause(key)
-            return None
-        watch = self._watches[key] = _Watch(data.data_ptr(), data.nbytes, span, self._snapshots)
-        return watch
+    def _begin_watch(self, key: str, data: torch.Tensor, evidence: _Evidence) -> None:
+        if evidence.pages is not None:
+            if self._pages is None or len(self._watches) >= WATCHES_MAX:
+                return
+            if data.is_pinned() or not self._pages.watch(evidence.pages):  # DMA can write to pinned memory
+                self._pause(key)
+                return
+        self._watches[key] = _Watch(uuid4().hex, evidence, self._snapshots)
+
+    def _is_paused(self, key: str) -> bool:
+        return self._snapshots < self._pauses.get(key, (0, 0))[0]
 
     def _pause(self, key: str) -> None:
         """Back off, because a write to a watched tensor, such as an EMA update, faults on every page."""
@@ -129,5 +125,16 @@ class FrozenParameters:
         self._pauses[key] = self._snapshots + length, min(PAUSE_MAX, 4 * length or 4)
 
 
-def _is_plain_memory(data: torch.Tensor) -> bool:
-    return data.is_cpu and data.is_contiguous() and not data.is_conj() and not data.is_neg()
+def _evidence_on_host(data: torch.Tensor) -> _Evidence:
+    """Both ends of a tensor share their pages with other data, so their bytes are compared."""
+    address, length = data.data_ptr(), data.nbytes
+    first, end = pages = whole_pages(address, length)
+    edges = ctypes.string_at(address, first - address), ctypes.string_at(end, address + length - end)
+    return _Evidence(_form_of(data), edges, pages)
+
+
+def _can_track(data: torch.Tensor) -> bool:
+    is_plain = (
+        data.nbytes >= WATCHED_BYTES_MIN and data.is_contiguous() and not (data.is_conj() or data.is_neg())
+    )
+    return is_plain and data.untyped_storage().nbytes() >= data.nbytes  # offloading can free the storage

@@ -19,6 +19,7 @@ import torch
 from procguard.adapters.torch.checkpointing.capture import offsets_of
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import TYPE_KEY
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.errors import UsageError
@@ -108,7 +109,7 @@ class Reader:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
 
         ``template`` is the live value of that entry. Loaded DTensors are sharded like their counterparts in
-        it. Parameters and optimizer state are loaded in place.
+        it. Parameters, optimizer state and ``model.loaded_in_place`` are loaded in place.
         """
         node = self.part.state
         for key in path:
@@ -165,7 +166,14 @@ class Reader:
             }
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
-            return self._tensor(TensorNode(*node[1:]), template, model.parameter_at(path))
+            saved, parameter = TensorNode(*node[1:]), model.parameter_at(path)
+            if (
+                parameter is None
+                and path[:2] in model.loaded_in_place
+                and _can_overwrite(template, saved, path)
+            ):
+                parameter = template
+            return self._tensor(saved, template, parameter)
         if tag == "ndarray":
             return self._array(self._value(node[1], path, None, model), node[2], node[3])
         if tag == "numpy_scalar":
@@ -201,8 +209,8 @@ class Reader:
         data, offsets = local(target).detach(), offsets_of(target)
         for holder, chunk, spans in self._covering(node, offsets, data.shape):
             box = _narrow_to(data, spans, offsets)
-            is_dense = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
-            if is_dense and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
+            is_plain = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
+            if is_plain and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))
             else:
                 box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
@@ -249,6 +257,14 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
     if node[0] in SEQUENCES:
         return enumerate(node[1:])
     return zip((decode(key, None) for key in node[1::2]), node[2::2], strict=True)
+
+
+def _can_overwrite(live: Any, node: TensorNode, path: KeyPath) -> bool:
+    """A module's extra state is left to its ``set_extra_state``."""
+    if not isinstance(live, torch.Tensor) or not is_dense(live) or live.is_inference() or 0 in live.stride():
+        return False
+    is_extra = any(str(each).endswith("_extra_state") for each in path)
+    return not is_extra and list(live.shape) == node.shape and live.dtype == _dtype(node.dtype)
 
 
 def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer
 from procguard.adapters.torch.checkpointing.console import JobConsole
 from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
@@ -132,6 +133,7 @@ class Snapshotter:
             may_diverge=may_diverge,
             shares_errors=check is not None,
         )
+        self._resources.callback(self._state.close)
         self._pool = BufferPool(memory, ranks, options, overhead)
         self._voter = voting.Voter(ranks, self._pool, writes, options.keep_every)
         self._copier = copying.Copier(self._pool, self._voter.record_failed_copy)
@@ -257,6 +259,7 @@ class Snapshotter:
             self._state.compare_replicated_tensors(step, serial)
         return agreed.wants_stop
 
+    @internals.without_garbage_collection()
     def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
         may_save = self.may_save(step)
         try:

@@ -65,6 +65,18 @@ base_of: Callable[[torch.Tensor], Any] = attrgetter("_base")
 """Returns the tensor of which a tensor is a view, or None."""
 children_of: Callable[[Any], dict[str, Any]] = attrgetter("_modules")
 own_parameters_of: Callable[[Any], dict[str, Any]] = attrgetter("_parameters")
+non_persistent_names_of: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
+registries_of: Callable[[Any], tuple[Any, ...]] = attrgetter(
+    "_modules",
+    "_parameters",
+    "_buffers",
+    "_non_persistent_buffers_set",
+    "_state_dict_hooks",
+    "_state_dict_pre_hooks",
+)
+"""Returns the containers that decide a module's state dict, unless it overrides ``STATE_DICT_METHODS``."""
+STATE_DICT_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
+flatten_all = torch._utils._flatten_dense_tensors
 
 
 class GraphSplittingModule(torch.nn.Module):
@@ -123,6 +135,10 @@ def parameter_ids(module: Any) -> set[int]:
                 seen.add(id(child))
                 modules.append(child)
     return {id(parameter) for each in modules for parameter in each._parameters.values()}
+
+
+def has_state_dict_hooks(module: Any) -> bool:
+    return bool(module._state_dict_hooks or module._state_dict_pre_hooks)
 
 
 def non_persistent_buffers(module: Any) -> dict[str, Any]:

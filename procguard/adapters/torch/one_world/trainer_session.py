@@ -63,6 +63,8 @@ class TrainerSession:
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
         self._training, self.schedules = training, schedules
+        self._is_on_gpu = any(each.is_cuda for each in model.parameters())
+        """Only then does a copy overlap with the next step. Otherwise, a snapshot is sealed immediately."""
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
         objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded, *schedules.excluded])
         parts = {"registered": manager.registered, "schedules": schedules, **parts, **training.parts}
@@ -115,8 +117,7 @@ class TrainerSession:
     def step_ended(self, step: int) -> None:
         """Call on all ranks between two steps. ``step`` is the framework's own count."""
         self._training.steps = max(self._session.step + 1, step)
-        # A callback may change any state before the next update, such as that of other modules.
-        self._session.end_step(step, copies_in_background=False)
+        self._session.end_step(step, copies_in_background=self._is_on_gpu)
 
     def close(self) -> None:
         self._session.close()

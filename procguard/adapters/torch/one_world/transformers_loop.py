@@ -28,7 +28,7 @@ from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import Part, ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.client.progress import report_progress
-from procguard.errors import UsageError
+from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.state_keys import LOOP_PART
 from procguard.system.logs import once_per_console
 
@@ -60,15 +60,30 @@ def _exported_state(callbacks: list[Any]) -> Registered:
     """Return what the Trainer's own checkpoint holds of callbacks that implement ``ExportableState``."""
     exportable, registered = sys.modules["transformers.trainer_callback"].ExportableState, Registered()
     for name, each in named_by_class([each for each in callbacks if isinstance(each, exportable)]).items():
-        registered.add(name, partial(_set_attributes, each), partial(_exported_attributes, each))
+        registered.add(name, partial(_set_attributes, each), _ExportedAttributes(name, each).save)
     return registered
 
 
-def _exported_attributes(callback: Any) -> Any:
-    try:
-        return encoded(callback.state()["attributes"])
-    except Exception:  # noqa: BLE001  # a Trainer that does not save never calls it
-        return {}
+class _ExportedAttributes:
+    """Calls a callback's ``state()``. A Trainer that does not save never calls it, so it may not work."""
+
+    def __init__(self, name: str, callback: Any) -> None:
+        self._name, self._callback = name, callback
+        self._has_worked = self._has_warned = False
+
+    def save(self) -> Any:
+        try:
+            attributes = encoded(self._callback.state().get("attributes", {}))
+        except Exception as error:
+            problem = f"{self._name}.state() raised {error!r:.200}"
+            if self._has_worked:  # an older snapshot resumes exactly, and this one would not
+                raise CheckpointError(problem) from error
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning("%s, so snapshots hold only the attributes that training changes", problem)
+            return {}
+        self._has_worked = True
+        return attributes
 
 
 def _set_attributes(callback: Any, saved: Any) -> None:

@@ -22,6 +22,7 @@ from procguard.adapters.torch.state.object_values import (
     ObjectEncoder,
     omitted,
 )
+from procguard.adapters.torch.state.shortcuts.settled import SettledModules
 from procguard.adapters.torch.state.signatures import TooLarge, partial_signature, signature, tensor_signature
 from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
 
@@ -63,6 +64,17 @@ class _Watch:
     identities: dict[str, int] = field(default_factory=dict)
     changed: set[str] = field(default_factory=set)
     """A member that has changed once is saved from then on, and is no longer compared."""
+
+    def only_mode(self) -> dict[str, bool] | None:
+        """Return the members to save if only ``train()`` or ``eval()`` has changed them."""
+        if (
+            self.changed != {"training"}
+            or self.declares
+            or not isinstance(owner := self.node.get(), torch.nn.Module)
+        ):
+            return None
+        mode = vars(owner).get("training")
+        return {"training": mode} if type(mode) is bool else None
 
     def is_original(self, key: str, value: Any) -> bool:
         """Return False if training has assigned another object. A scalar has no identity to keep."""
@@ -107,6 +119,7 @@ class Attributes:
         self._unexamined = list(self.graph.unexamined)
         root = Node(ROOTS, lambda: self, is_data=False, with_tensors=False)
         self._watches = {node.path: _Watch(node) for node in (root, *self.graph.nodes.values())}
+        self._settled = SettledModules(self.graph)
         self._homes: dict[int, Place] = {}
         """The first owner and key of each container and tensor when training began, by its ID."""
         for watch, owner, members in self._members():
@@ -131,9 +144,13 @@ class Attributes:
         self.find_changes()
         self.failure = ""
         watches = [each for each in self._watches.values() if each.changed or each.declares]
-        return self._record(
-            lambda node, value, has_changed: has_changed, watches, copies=False, declared=True
+        modes = {each.node.path: mode for each in watches if (mode := each.only_mode())}
+        others = [each for each in watches if each.node.path not in modes]
+        record = self._record(
+            lambda node, value, has_changed: has_changed, others, copies=False, declared=True
         )
+        record["members"].update(modes)
+        return record
 
     def layout(self) -> AttributesRecord:
         """Return a record with all members, from which a reader learns how their tensors are sharded."""
@@ -155,7 +172,8 @@ class Attributes:
         return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
 
     def find_changes(self) -> None:
-        for watch, _, members in self._members():
+        paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
+        for watch, _, members in self._members(self._watches[path] for path in paths):
             changed, scalars = watch.changed, watch.scalars
             changed.update(watch.initial.keys() - members.keys())
             for key, value in members.items():

@@ -16,12 +16,14 @@ RESHAPED_KEY = "reshaped_buffers"
 
 
 class BufferShapes:
-    def __init__(self, model: nn.Module, saved_name: Callable[[str], str]) -> None:
+    def __init__(
+        self, model: nn.Module, saved_name: Callable[[str], str], buffers: Mapping[str, torch.Tensor]
+    ) -> None:
         self._model, self._saved_name = model, saved_name
-        self._initial = self._shapes()
+        self._initial = _shapes(buffers)
 
-    def changed(self, saved_keys: Mapping[str, Any]) -> list[str]:
-        now = self._shapes()
+    def changed(self, saved_keys: Mapping[str, Any], buffers: Mapping[str, torch.Tensor]) -> list[str]:
+        now = _shapes(buffers)
         names = {name for name, _ in self._initial.items() ^ now.items()}
         return sorted(name for name in names if name in saved_keys or name not in now)
 
@@ -47,6 +49,6 @@ class BufferShapes:
                     key, torch.empty(node.shape, dtype=getattr(torch, node.dtype), device=device)
                 )
 
-    def _shapes(self) -> dict[str, tuple[int, ...]]:
-        named = self._model.named_buffers(remove_duplicate=False)
-        return {self._saved_name(key): tuple(each.shape) for key, each in named if not is_lazy(each)}
+
+def _shapes(buffers: Mapping[str, torch.Tensor]) -> dict[str, tuple[int, ...]]:
+    return {name: tuple(each.shape) for name, each in buffers.items() if not is_lazy(each)}

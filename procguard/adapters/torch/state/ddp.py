@@ -8,6 +8,7 @@ its sum, and therefore its last bit. A communication hook such as PowerSGD keeps
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable
 from typing import Any, TypedDict
 
 import torch
@@ -15,6 +16,8 @@ from torch import nn
 
 from procguard.adapters.torch.internals import ddp as internals
 from procguard.adapters.torch.model.parallelism import ddp_modules
+
+ParametersOf = Callable[[nn.Module], Iterable[torch.Tensor]]
 
 
 class WrapperRecord(TypedDict):
@@ -33,9 +36,12 @@ class DdpRecord(TypedDict):
 
 
 class DdpState:
+    """``parameters_of`` lists a wrapper's parameters for ``save``, if the caller knows them already."""
+
     record_type = DdpRecord
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, parameters_of: ParametersOf = nn.Module.parameters) -> None:
+        self._parameters_of = parameters_of
         self._wrappers = [_Wrapper(each) for each in ddp_modules(model)]
 
     def hook_states(self) -> dict[str, Any]:
@@ -49,7 +55,7 @@ class DdpState:
             each.step_ended()
 
     def save(self) -> DdpRecord:
-        return DdpRecord(wrappers=[each.save() for each in self._wrappers])
+        return DdpRecord(wrappers=[each.save(self._parameters_of) for each in self._wrappers])
 
     def load(self, record: DdpRecord) -> list[str]:
         """This is a collective. It runs the hooks of a backward pass, so load everything else afterward."""
@@ -92,9 +98,9 @@ class _Wrapper:
         if not self._order and self._depends_on_order and internals.sort_buckets(self.ddp):
             self._order = internals.bucket_order(self.ddp)
 
-    def save(self) -> WrapperRecord:
+    def save(self, parameters_of: ParametersOf) -> WrapperRecord:
         # Pruning changes the order of a module's parameters, so their indices cannot be kept.
-        parameters = list(self.ddp.parameters()) if self._order or self._arrivals else []
+        parameters = list(parameters_of(self.ddp)) if self._order or self._arrivals else []
         indices = {id(each): str(index) for index, each in enumerate(parameters)}
         return WrapperRecord(
             order=" ".join(indices[id(each)] for each in self._order if id(each) in indices),

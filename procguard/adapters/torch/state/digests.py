@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import ctypes
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import cache, lru_cache
 from hashlib import blake2b
+from importlib import import_module
+from typing import Any
 
 import numpy as np
 import torch
 
+from procguard.adapters.torch import internals
 from procguard.arrays.device_sums import device_sums
 from procguard.arrays.dtensors import local
 from procguard.arrays.sums import HALF_BITS, ROW_BYTES, WEIGHTS, WORD_BYTES
@@ -16,6 +22,8 @@ DIGEST_BYTES = 16
 BLOCK_ROWS = 128
 """A block of rows stays in the CPU cache while it is read twice."""
 UPLOADED_BYTES = 8192 * ROW_BYTES
+JOINED_BYTES_MAX = 8 << 20
+"""Smaller tensors are concatenated, because each digest costs a dozen operations."""
 _OF_WORDS, _OF_HALVES = np.frombuffer(WEIGHTS, "<i8").reshape(2, -1)
 
 
@@ -28,6 +36,65 @@ def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     on_device = [each for each in data if not each.is_cpu]
     of_devices = iter(_device_sums(on_device) if on_device else ())
     return [_hash(each, _host_sums(each) if each.is_cpu else next(of_devices)) for each in data]
+
+
+def joint_digest(tensors: Sequence[torch.Tensor]) -> bytes:
+    """Return one digest of many plain tensors. It is faster than ``digests``, but depends on the devices."""
+    forms = "".join([_form_text(each.dtype, each.shape) for each in tensors])
+    total = blake2b(forms.encode(), digest_size=DIGEST_BYTES)
+    if (xxhash := _xxhash()) is not None:
+        of_host = xxhash.xxh3_128()
+        for each in tensors:
+            if each.is_cpu and each.nbytes:
+                _add_host_tensor(of_host, each)
+        total.update(of_host.digest())
+        tensors = [each for each in tensors if not each.is_cpu]
+    total.update(b"".join(digests([each for each in tensors if each.nbytes >= JOINED_BYTES_MAX])))
+    for batch in _batches([each for each in tensors if each.nbytes < JOINED_BYTES_MAX]):
+        with torch.no_grad():
+            total.update(digests([internals.flatten_all(batch)])[0])
+    return total.digest()
+
+
+@lru_cache(maxsize=1024)
+def _form_text(dtype: torch.dtype, shape: torch.Size) -> str:
+    return f"{dtype}{tuple(shape)}"
+
+
+@cache
+def _xxhash() -> Any:
+    """XXH3 is faster than a copy. The ``torch`` extra installs it, but PyTorch may come from elsewhere."""
+    try:
+        return import_module("xxhash")
+    except ImportError:
+        return None
+
+
+def _add_host_tensor(total: Any, tensor: torch.Tensor) -> None:
+    """Reads by address, because creating a view takes longer than hashing a small tensor."""
+    if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+        tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    if tensor.untyped_storage().nbytes() < tensor.nbytes:
+        raise RuntimeError(f"the storage of a tensor of shape {list(tensor.shape)} has been freed")
+    total.update(_array_type(tensor.nbytes).from_address(tensor.data_ptr()))
+
+
+@lru_cache(maxsize=1024)
+def _array_type(length: int) -> Any:
+    return ctypes.c_char * length
+
+
+def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Group the tensors by device and dtype, into batches of about ``JOINED_BYTES_MAX``."""
+    batches: dict[object, list[torch.Tensor]] = {}
+    sizes = Counter[object]()
+    for each in tensors:
+        batches.setdefault(kind := (each.device, each.dtype), []).append(each)
+        sizes[kind] += each.nbytes
+        if sizes[kind] >= JOINED_BYTES_MAX:
+            del sizes[kind]
+            yield batches.pop(kind)
+    yield from batches.values()
 
 
 def digest_on(device: torch.device, tensor: torch.Tensor) -> bytes:

@@ -106,7 +106,9 @@ class JobState:
         elif model is not None:
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
-        self._ddp = DdpState(module)
+        modules = [name for name, each in self.objects.items() if isinstance(each, nn.Module)]
+        self.model.loaded_in_place = {("state", name) for name in (ENGINE_KEY, *modules)}
+        self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
         self._parts: dict[str, Part] = {
             "optimizers": others,

@@ -23,6 +23,7 @@ from procguard.adapters.torch.model.parameter_groups import parameters_of, resto
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY, BufferShapes
 from procguard.adapters.torch.state.pruning import prune_like
+from procguard.adapters.torch.state.shortcuts.module_tree import ModuleTree
 from procguard.adapters.torch.state.weight_loading import load_weights
 from procguard.arrays.dtensors import is_dtensor
 from procguard.errors import UsageError
@@ -80,21 +81,17 @@ class ModelState:
         self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
         self._canonical_fqn = ParameterNames(model).of
         self._initial_groups = self._group_counts()
-        self._buffers = BufferShapes(model, self._canonical_fqn)
         self.parameters: dict[str, torch.Tensor] = {}
         """The model's parameters by FQN, as of the last ``read``."""
-        named = model.named_parameters(remove_duplicate=False)
-        self._initial_shapes = _shapes({self._canonical_fqn(key): each for key, each in named})
+        self._tree = ModuleTree(model, self._canonical_fqn)
+        self._buffers = BufferShapes(model, self._canonical_fqn, self._tree.buffers())
+        self._initial_shapes = _shapes(self._tree.parameters)
+        self.loaded_in_place: set[KeyPath] = set()
+        """The entries ``("state", name)`` whose live tensors a resume overwrites, like the parameters."""
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
-        weights = {
-            self._canonical_fqn(key): value
-            for key, value in self._model_state_dict().items()
-            if not is_lazy(value)
-        }
-        named = self.model.named_parameters(remove_duplicate=False)
-        self.parameters = {self._canonical_fqn(key): each for key, each in named}
+        weights = self._read_weights()
         state, names = self.optimizer.state_dict(), self._param_group_fqns()
         by_index = {
             index: name
@@ -112,7 +109,7 @@ class ModelState:
             for group in groups
             for name in group
         ]
-        reshaped = self._buffers.changed(weights)
+        reshaped = self._buffers.changed(weights, self._tree.buffers())
         return ({RESHAPED_KEY: reshaped} if reshaped else {}) | {
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
@@ -120,6 +117,24 @@ class ModelState:
             ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
             GROUP_COUNTS_KEY: counts,
         }
+
+    def _read_weights(self) -> dict[str, Any]:
+        """Also updates ``parameters``, after any hooks have run. Those of FSDP2 replace the parameters."""
+        found = self._tree.known_state_dict() if self._weights is None else None
+        if found is None:
+            found = {self._canonical_fqn(key): each for key, each in self._model_state_dict().items()}
+            if not self._tree.is_current():
+                self._tree = ModuleTree(self.model, self._canonical_fqn)
+            if self._weights is None:
+                self._tree.remember(found)
+        self.parameters = self._tree.parameters
+        return {key: each for key, each in found.items() if not is_lazy(each)}
+
+    def parameters_in(self, module: nn.Module) -> Iterable[torch.Tensor]:
+        """Like ``module.parameters()``. For the whole model, those of the last ``read``."""
+        if module is not self.model:
+            return module.parameters()
+        return {id(each): each for each in self._tree.parameters.values()}.values()
 
     def buffers(self) -> dict[str, torch.Tensor]:
         named = self.model.named_buffers(remove_duplicate=False)
@@ -132,6 +147,13 @@ class ModelState:
         if path[:2] == ("optimizer", "state"):
             return self.parameters.get(str(path[2]))
         return None
+
+    def is_frozen_at(self, path: KeyPath) -> bool:
+        """Return whether ``path`` is a frozen parameter or belongs to one, like ``weight.absmax``."""
+        name = str(path[1]) if path[0] == "model" else ""
+        while name and name not in self.parameters:
+            name = name.rpartition(".")[0]
+        return bool(name) and not self.parameters[name].requires_grad
 
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
         """Return the ranks that by design have the same plain tensor at ``path``, or None."""

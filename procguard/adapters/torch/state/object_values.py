@@ -18,9 +18,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.graph import ObjectGraph, join
+from procguard.adapters.torch.state.shortcuts import logs
 from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense
 from procguard.adapters.torch.state.values import (
     MAPPINGS,
@@ -61,6 +63,7 @@ class ObjectEncoder(Encoder):
 
     def __init__(self, graph: ObjectGraph, *, copies: bool = False) -> None:
         self._graph, self._copies = graph, copies
+        self._weights: dict[object, str] = {}
         self._numbers: dict[int, tuple[int, Any]] = {}
         """Each object that was encoded, with the number by which later occurrences refer to it."""
 
@@ -78,6 +81,8 @@ class ObjectEncoder(Encoder):
             return (
                 value if isinstance(value, np.generic) else (np.array if self._copies else np.asarray)(value)
             )
+        if kind is list and len(parents) < self.depth_max and id(value) not in parents and logs.is_log(value):
+            return logs.pack(value, lambda each: self.encode(each, (*parents, id(value))))
         if kind is list and len(value) > NUMBERS_FROM and {*map(type, value)} in ({int}, {float}):
             numbers = np.array(value)
             if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
@@ -98,7 +103,7 @@ class ObjectEncoder(Encoder):
     def _tensor(self, tensor: torch.Tensor) -> Any:
         if not is_dense(tensor):
             return omitted(tensor)
-        if (path := self._weights.get(_memory_of(tensor))) is not None:
+        if (path := self._weight_sharing(tensor)) is not None:
             return {TYPE_KEY: "weight", "path": path}
         data = tensor.detach().clone() if self._copies else tensor.detach()
         if tensor.is_cpu and not (is_dtensor(tensor) or (tensor.requires_grad and tensor.is_leaf)):
@@ -110,10 +115,21 @@ class ObjectEncoder(Encoder):
             "is_trained": tensor.requires_grad and tensor.is_leaf,
         } | facts
 
+    def _weight_sharing(self, tensor: torch.Tensor) -> str | None:
+        """Return the path of the weight that is the same memory as ``tensor``, if there is one."""
+        for path, weight in self._unexamined_weights.pop(tensor.shape, ()):
+            if is_dense(weight):
+                self._weights[_memory_of(weight)] = path
+        return self._weights.get(_memory_of(tensor))
+
     @cached_property
-    def _weights(self) -> dict[object, str]:
-        weights = ((self._graph.object_at(path), path) for path in self._graph.weights)
-        return {_memory_of(each): path for each, path in weights if each is not None and is_dense(each)}
+    def _unexamined_weights(self) -> dict[torch.Size, list[tuple[str, torch.Tensor]]]:
+        """By shape. Examining all of them takes long, and most attributes have the shape of none."""
+        found: dict[torch.Size, list[tuple[str, torch.Tensor]]] = {}
+        for path in self._graph.weights:
+            if (weight := self._graph.object_at(path)) is not None and not is_lazy(weight):
+                found.setdefault(weight.shape, []).append((path, weight))
+        return found
 
     def encode_instance(self, value: Any, convert: Callable[[Any], Any]) -> Any:
         record: dict[str, Any] = {TYPE_KEY: "object", "class": objects.class_name(type(value))}
@@ -231,6 +247,8 @@ class ObjectDecoder(Decoder):
                 live[...] = saved
                 return live
             return saved.copy()
+        if tag_of(saved) == logs.TAG:
+            saved = logs.unpack(saved)
         if tag_of(saved) == "rng" and self._is_declared:
             live = None  # ``load_state_dict`` may compare it with its own
         value = super().decode(saved, live)

@@ -14,6 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from procguard.snapshots import shared_files
+from tests.harness.waiting import until
+
 pytest.importorskip("torch")
 
 import torch
@@ -131,11 +134,15 @@ def test_a_moving_average_through_an_old_numpy_view_is_exact_with_and_without_tr
         job.assert_steps_are_exact(1)
 
 
-def test_an_unchanged_parameter_is_not_copied_again_even_after_one_change(start):
+def require_tracking():
     try:
         PageWrites().close()
     except OSError as error:
         pytest.skip(str(error))
+
+
+def test_an_unchanged_parameter_is_not_copied_again_even_after_one_change(start):
+    require_tracking()
     job = start()
     job.assert_steps_are_exact(3)
     job.model.load_state_dict(Adapted().state_dict())
@@ -206,6 +213,34 @@ def test_a_damaged_file_is_not_linked(tmp_path, damage):
     first = save(tmp_path)
     assert own_layers(save(tmp_path, spoil)) == 2
     assert own_layers(save(tmp_path)) == 0
+
+
+@pytest.mark.parametrize("event", ["nothing", "changed weight", "modified file"])
+def test_a_later_checkpoint_of_a_process_reads_back_only_what_may_have_changed(tmp_path, monkeypatch, event):
+    require_tracking()
+    compared, find = set(), shared_files.SharedFiles._find
+    monkeypatch.setattr(
+        shared_files.SharedFiles, "_find", lambda *each: compared.add(each[1].key) or find(*each)
+    )
+    job = FineTuning(tmp_path, checkpoint_every=1)
+    job.model.teacher.weight.data[9, 9] = torch.inf
+    job.step()
+    (first,) = until(lambda: list(tmp_path.glob("step-*.dcp")))
+    if event == "changed weight":
+        job.model.base.weight.data[WIDTH // 2, 7] += 1
+    elif event == "modified file":
+        file = max(first.iterdir(), key=lambda each: each.stat().st_size)
+        file.write_bytes(bytes(file.stat().st_size))
+        os.utime(file, (0, file.stat().st_mtime + 1))  # the clock of a file system is coarse
+    job.step()
+    job.checkpointer.close()
+    expected = {"nothing": [], "changed weight": ["base"], "modified file": ["base", "teacher"]}[event]
+    assert sorted(key.split(".")[1] for key in compared if key.endswith("weight")) == expected
+    second = tmp_path / "step-000000002.dcp"
+    assert own_layers(second) == (2 if expected else 0)
+    assert json.loads((second / "procguard-0.json").read_text())["non_finite"] == ["model.teacher.weight"]
+    dcp.load(state := {"model": Adapted().state_dict()}, checkpoint_id=second)
+    torch.testing.assert_close(state["model"], job.model.state_dict(), rtol=0, atol=0)
 
 
 def test_the_last_checkpoint_with_finite_frozen_parameters_is_kept(tmp_path):

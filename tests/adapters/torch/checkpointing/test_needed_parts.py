@@ -12,7 +12,8 @@ pytest.importorskip("torch")
 import torch
 
 from procguard.adapters.torch.checkpointing import reader
-from procguard.adapters.torch.checkpointing.capture import ShardSpec, lay_out
+from procguard.adapters.torch.checkpointing.capture import ShardSpec
+from procguard.adapters.torch.checkpointing.saving.layout import Planner
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Part, TensorNode
 
@@ -28,7 +29,7 @@ def save(directory, shards, has_sources):
     for rank in range(RANKS):
         first, holders = rank % shards * rows, tuple(range(rank % shards, RANKS, shards))
         specs = [ShardSpec(key, 0, torch.int64, (first,), (rows,), holders, None) for key in WEIGHTS]
-        chunks, _, sources = lay_out(specs, rank, hosts)
+        chunks, _, sources = Planner(rank, hosts).lay_out(specs)
         part = Part("s", 1, rank, RANKS, "0", True, state, chunks, sources=sources if has_sources else ())
         directory.write(part, lambda each: [reader.bytes_of(WEIGHTS[each.key][each.offsets[0] :][:rows])], 1)
 

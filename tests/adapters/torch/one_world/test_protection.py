@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+
+from procguard.adapters.torch.one_world.transformers_loop import _ExportedAttributes
+from procguard.errors import CheckpointError
+from procguard.snapshots.server.core import SnapshotServer
 
 pytest.importorskip("torch")
 
@@ -81,6 +86,25 @@ def test_a_job_without_memory_for_snapshots_is_not_called_protected(tmp_path, ca
     monkeypatch.setattr(copying, "spare_bytes", lambda ranks: 0)
     train(tmp_path)
     assert "is protected" not in caplog.text and "unprotected between its checkpoints" in caplog.text
+
+
+def test_the_first_checkpoint_reveals_a_shutdown_timeout_that_is_too_short(tmp_path, caplog, monkeypatch):
+    model = nn.Linear(2, 2)
+    with closing(SnapshotServer(shutdown_timeout_s=1e-6)) as hurried:
+        monkeypatch.setenv(*hurried.environment.popitem())
+        with Checkpointer(tmp_path, model, torch.optim.SGD(model.parameters()), checkpoint_every=1) as saver:
+            saver.end_step()
+            until(lambda: "Set --shutdown-timeout" in caplog.text)
+        assert hurried._worker_writes.idle_s < float("inf")
+
+
+def test_an_error_in_the_state_of_a_callback_is_logged_once_or_fails_a_snapshot_if_it_has_worked(caplog):
+    results = [KeyError("early"), KeyError("early"), {"attributes": {"best": 1}}, KeyError("late")]
+    exported = _ExportedAttributes("Stopper", Mock(state=Mock(side_effect=results)))
+    assert [exported.save() for _ in range(3)] == [{}, {}, {"best": 1}]
+    assert caplog.text.count("Stopper.state() raised KeyError('early')") == 1
+    with pytest.raises(CheckpointError, match="late"):
+        exported.save()
 
 
 def test_one_failing_rank_of_three_reaches_the_console_the_last_line_and_the_report(job):

@@ -26,3 +26,19 @@ def test_a_view_has_the_digest_of_its_copy_also_with_the_sums_for_devices(dtype)
     copies = [torch.empty(each.shape, dtype=dtype).copy_(each) for each in views]
     sums = module._device_sums(views)
     assert digests(views) == digests(copies) == list(map(module._hash, views, sums))
+
+
+@pytest.mark.parametrize("has_xxhash", [True, False])
+def test_a_joint_digest_covers_each_tensor_but_not_its_strides(monkeypatch, has_xxhash):
+    if has_xxhash:
+        pytest.importorskip("xxhash")
+    else:
+        monkeypatch.setattr(module, "_xxhash", lambda: None)
+    monkeypatch.setattr(module, "JOINED_BYTES_MAX", 100)
+    tensors = [torch.rand(5, 3).T, torch.zeros(20), torch.zeros(2000), torch.zeros(()), torch.zeros(3).half()]
+    found = {module.joint_digest(tensors), module.joint_digest([each.contiguous() for each in tensors])}
+    assert len(found) == 1
+    for each in tensors:
+        each[(-1,) * each.dim()] += 1
+        found.add(module.joint_digest(tensors))
+    assert len(found) == 1 + len(tensors)

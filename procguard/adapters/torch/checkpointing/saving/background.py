@@ -16,10 +16,12 @@ from procguard.adapters.torch.checkpointing.capture import Capture
 from procguard.adapters.torch.state.digests import digest_on, digests
 from procguard.errors import CheckpointError
 
+OVERLAPPED_BYTES_MIN = 1 << 20
+
 
 def is_worth_overlapping(tensor: torch.Tensor) -> bool:
-    """In host memory, a digest costs more than a blocking copy."""
-    return bool(tensor.is_cuda)
+    """In host memory, a digest costs more than a blocking copy. It also does for a small tensor on a GPU."""
+    return bool(tensor.is_cuda) and tensor.nbytes >= OVERLAPPED_BYTES_MIN
 
 
 class StableTensors:

@@ -11,7 +11,6 @@ from functools import partial
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.disk_writes import STALL_S
-from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.mirroring import Mirroring
 from procguard.adapters.torch.checkpointing.saving.background import StableTensors
 from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState
@@ -38,7 +37,6 @@ class Copier:
     def __init__(self, pool: BufferPool, on_failure: Callable[[], None]) -> None:
         self._pool, self._on_failure = pool, on_failure
         self._thread = JobThread("procguard-snapshot")
-        self._frozen = FrozenParameters()
         self._stable = StableTensors()
         self._in_flight: SnapshotHandle | None = None
         self._cost_s: float | None = None
@@ -62,14 +60,16 @@ class Copier:
         is_new = not buffer.views
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
             return None
-        up_to_date = self._frozen.copy(buffer, capture.data)
-        pending = [key for key in buffer.views if key not in up_to_date]
-        later = self._stable.select(pending, capture)
+        buffer.holds = dict(buffer.holds.items() & part.content_ids.items())
+        pending = [key for key in buffer.views if key not in buffer.holds]
+        later = self._stable.select([key for key in pending if key not in part.content_ids], capture)
         # The background copy overlaps with the next forward pass, so it fails for tensors that the forward
         # pass modifies. When a buffer is first used, those may not be known yet.
         expected = {} if blocking or is_new else state.digests.of(later)
         buffer.copy_of([key for key in pending if key not in expected], capture.data).run()
-        copy = buffer.copy_of(list(expected), capture.data)
+        buffer.holds = dict(part.content_ids)
+        # A detached tensor keeps its memory if the script assigns to ``.data`` or moves the model meanwhile.
+        copy = buffer.copy_of(list(expected), {key: capture.data[key].detach() for key in expected})
         self._cost_s = None if is_new else state.cost_s + time.perf_counter() - began
         mirroring = self._pool.mirroring if mirror else None
         if mirroring is not None:
@@ -93,10 +93,7 @@ class Copier:
         self._stable.stop_watching()
 
     def close(self) -> None:
-        try:
-            self._frozen.close()
-        finally:
-            self._thread.close(STALL_S)
+        self._thread.close(STALL_S)
 
     def _seal(
         self,
@@ -129,12 +126,12 @@ def _allocate(buffer: Buffer, state: CapturedState) -> bool:
     part = state.metadata.part
     pin_memory = any(each.is_cuda for each in state.capture.data.values())
     try:
-        with pause_progress("allocating a snapshot") if state.end > SLOW_BUFFER_BYTES else nullcontext():
-            buffer.allocate(
-                part.chunks, state.end, partial(spare_bytes, len(state.metadata.neighbors)), pin_memory
-            )
+        if not buffer.fits(state.end, pin_memory):
+            with pause_progress("allocating a snapshot") if state.end > SLOW_BUFFER_BYTES else nullcontext():
+                buffer.allocate(state.end, partial(spare_bytes, len(state.metadata.neighbors)), pin_memory)
     except MemoryError as error:
         _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
         buffer.release()
         return False
+    buffer.arrange(part.chunks)
     return True

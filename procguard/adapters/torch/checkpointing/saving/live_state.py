@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.capture import Capture, Capturer, Layout, ShardSpec, lay_out
+from procguard.adapters.torch.checkpointing.capture import Capture, Capturer, ShardSpec
+from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.mirroring import needs_mirror
 from procguard.adapters.torch.checkpointing.reader import bytes_of
 from procguard.adapters.torch.checkpointing.saving.final_gather import gather_if_all_arrive
-from procguard.adapters.torch.checkpointing.saving.replication import Digests, Gather, Replication
+from procguard.adapters.torch.checkpointing.saving.layout import Planner
+from procguard.adapters.torch.checkpointing.saving.replication import (
+    Digests,
+    Gather,
+    Replication,
+    gather_unless_equal,
+)
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
@@ -103,11 +110,12 @@ class LiveState:
         self._shares_errors = shares_errors
         self._store = internals.default_store() if is_compared or (shares_errors and ranks.size > 1) else None
         self._capturer = self._new_capturer()
-        self._layout: tuple[list[ShardSpec], Layout] | None = None
+        self._planner, self._frozen = Planner(ranks.rank, memory.nodes), FrozenParameters()
+        self._examined_shards: list[ShardSpec] | None = None
 
     def capture(self, step: int, serial: int) -> CapturedState:
         """Collective. ``serial`` makes the snapshot's name unique, because a job can reach a step twice."""
-        return self._capture(step, serial, self._ranks.gather)
+        return self._capture(step, serial, partial(gather_unless_equal, self._ranks))
 
     def capture_final(self, step: int, serial: int, *, waits_for_ranks: bool) -> CapturedState:
         """Like ``capture``, but if the ranks cannot compare their tensors, the last comparison applies."""
@@ -123,6 +131,13 @@ class LiveState:
         if self._replication is not None:
             with suppress(CaptureFailed):  # the next snapshot reports it
                 self.capture(step, serial)
+
+    def close(self) -> None:
+        self._frozen.close()
+
+    def _content_ids(self, capture: Capture, shards: Iterable[ShardSpec | Chunk]) -> dict[str, str]:
+        keys = (each.key for each in shards if each.is_frozen and each.key not in capture.aliases)
+        return self._frozen.content_ids({key: capture.data[key] for key in keys})
 
     def _new_capturer(self) -> Capturer:
         return Capturer(self._model, self._ranks.rank, (self._replication or self._model).holders_of)
@@ -149,8 +164,10 @@ class LiveState:
             # Digests have to wait for the kernels that the step has queued. That time is spent on training.
             finish_writes(list(capture.data.values()))
             began, digests, unverified = time.perf_counter(), Digests(capture), None
+            # The comparison covers all frozen parameters. Without it, only this rank's chunks matter.
+            content_ids = self._content_ids(capture, capture.shards) if replication else {}
             own = _Outcome(
-                replication.digests_by_group(capture, digests) if replication else {},
+                replication.digests_by_group(capture, content_ids) if replication else {},
                 self._model.describe_restructuring() if self._shares_errors else "",
             )
         except Exception as error:  # the script's ``state_dict`` methods can raise anything
@@ -160,24 +177,31 @@ class LiveState:
         outcomes = self._exchange(own, gather)
         if replication is not None:
             found = None if outcomes is None else [each.digests for each in outcomes]
-            has_changed, unverified = replication.compare(capture, digests, found)
+            has_changed, unverified = replication.compare(capture, content_ids, found)
             if has_changed:
                 self._capturer = self._new_capturer()
                 capture = self._capturer.capture(state)
-        index, end = self._index_of(capture, step, serial, unverified)
+        index, end = self._index_of(capture, step, serial, unverified, content_ids)
         obstacle = next((each.obstacle for each in outcomes or [own] if each.obstacle), "")
         return CapturedState(index, capture, end, digests, cost_s + time.perf_counter() - began, obstacle)
 
     def _index_of(
-        self, capture: Capture, step: int, serial: int, unverified: tuple[int, str] | None
+        self,
+        capture: Capture,
+        step: int,
+        serial: int,
+        unverified: tuple[int, str] | None,
+        content_ids: dict[str, str],
     ) -> tuple[Index, int]:
         """Return the snapshot's metadata, and the offset at which its tensors end."""
         ranks, memory, labels = self._ranks, self._memory, self._labels
-        if self._layout is None or self._layout[0] != capture.shards:
-            self._layout = capture.shards, lay_out(capture.shards, ranks.rank, memory.nodes)
+        chunks, end, sources = self._planner.lay_out(capture.shards)
+        if self._planner.fixed is not self._examined_shards:
+            self._examined_shards = self._planner.fixed
             is_unique = labels.needs_every_rank or not self._is_symmetric
             self.is_on_every_node = not (is_unique or needs_mirror(capture, memory.nodes))
-        chunks, end, sources = self._layout[1]
+        if self._replication is None:
+            content_ids = self._content_ids(capture, chunks)
         part = Part(
             f"{memory.session}-{serial}",
             step,
@@ -191,6 +215,7 @@ class LiveState:
             keep_every=labels.keep_every,
             sources=sources,
             unverified=unverified,
+            content_ids={each.key: content_ids[each.key] for each in chunks if each.key in content_ids},
         )
         index = Index(
             part,

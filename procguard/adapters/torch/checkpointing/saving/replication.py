@@ -6,13 +6,16 @@ its work among the ranks. The ranks therefore compare digests of the whole tenso
 
 from __future__ import annotations
 
+import json
 import zlib
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from typing import Any
 
 from procguard.adapters.torch.checkpointing.capture import Capture
-from procguard.adapters.torch.state.digests import DIGEST_BYTES, digests
+from procguard.adapters.torch.checkpointing.frozen import WATCHED_BYTES_MIN
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.state.digests import DIGEST_BYTES, digests, joint_digest
 from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import is_dtensor
 from procguard.snapshots.format import KeyPath
@@ -24,6 +27,14 @@ BUCKETS = 32
 
 Gather = Callable[[Any], "list[Any] | None"]
 """Returns every rank's value, or None on all ranks if they cannot communicate."""
+
+
+def gather_unless_equal(ranks: RankGroup, value: Any) -> list[Any]:
+    """Like ``ranks.gather``, but in the usual case of equal values, the cost does not grow with the ranks."""
+    digest = blake2b(json.dumps(value).encode(), digest_size=DIGEST_BYTES).digest()
+    words = list(memoryview(digest).cast("I"))
+    bounds = [*words, *(-each for each in words)]  # the maxima of these are the largest and smallest words
+    return [value] * ranks.size if ranks.begin_max(bounds)() == bounds else ranks.gather(value)
 
 
 class Digests:
@@ -50,15 +61,23 @@ class Replication:
         """The groups that have ever differed. They are not hashed again."""
         self._grouped_paths: dict[str, KeyPath] | None = None
         self._groups: dict[str, list[str]] = {}
+        self._of_frozen: dict[str, bytes] = {}
+        """The digests of frozen parameters, by their content IDs."""
 
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
         return self._model.replicated_ranks if path in self._shared else None
 
-    def digests_by_group(self, capture: Capture, known: Digests) -> dict[str, str]:
-        return {name: _digest_of(keys, capture, known) for name, keys in self._groups_of(capture).items()}
+    def digests_by_group(self, capture: Capture, content_ids: dict[str, str]) -> dict[str, str]:
+        self._of_frozen = {
+            each: self._of_frozen[each] for each in content_ids.values() if each in self._of_frozen
+        }
+        return {
+            name: self._digest_of(keys, capture, content_ids)
+            for name, keys in self._groups_of(capture).items()
+        }
 
     def compare(
-        self, capture: Capture, known: Digests, found: list[dict[str, str]] | None
+        self, capture: Capture, content_ids: dict[str, str], found: list[dict[str, str]] | None
     ) -> tuple[bool, tuple[int, str] | None]:
         """Compare every rank's ``digests_by_group``. ``found`` is None if the ranks cannot communicate.
 
@@ -67,8 +86,8 @@ class Replication:
         ranks, groups = self._model.replicated_ranks, self._groups_of(capture)
         if found is None:
             shared = [key for key, path in capture.paths.items() if path in self._shared]
-            return False, (ranks[0], _digest_of(shared, capture, known)) if shared else None
-        for theirs in (found[rank] for rank in ranks):
+            return False, (ranks[0], self._digest_of(shared, capture, content_ids)) if shared else None
+        for theirs in (found[rank] for rank in ranks if found[rank] != found[ranks[0]]):
             self._different.update(name for name, _ in found[ranks[0]].items() ^ theirs.items())
         equal = (groups[name] for name in groups.keys() - self._different)
         before, self._shared = self._shared, frozenset(capture.paths[key] for keys in equal for key in keys)
@@ -83,6 +102,28 @@ class Replication:
                     self._groups.setdefault(name, []).append(key)
         return {name: keys for name, keys in self._groups.items() if name not in self._different}
 
+    def _digest_of(self, keys: list[str], capture: Capture, content_ids: dict[str, str]) -> str:
+        """Also covers the keys and which tensors are tied, because the ranks derive their layout from those.
+
+        The result must not depend on ``content_ids``, since the ranks may be able to track different tensors.
+        """
+        frozen = {each.key for each in capture.shards if each.is_frozen}
+        keys = sorted(keys)
+        ties = {key: capture.aliases[key] for key in keys if key in capture.aliases}
+        total, others = blake2b(json.dumps([keys, ties]).encode(), digest_size=DIGEST_BYTES), []
+        for key in dict.fromkeys(ties.get(key, key) for key in keys):
+            data = capture.data[key]
+            if key not in frozen or data.nbytes < WATCHED_BYTES_MIN:
+                others.append(data)
+            elif (content_id := content_ids.get(key)) is None:
+                total.update(joint_digest([data]))
+            else:
+                if content_id not in self._of_frozen:
+                    self._of_frozen[content_id] = joint_digest([data])
+                total.update(self._of_frozen[content_id])
+        total.update(joint_digest(others))
+        return total.hexdigest()
+
 
 def _group_of(key: str, capture: Capture) -> str | None:
     path = capture.paths[key]
@@ -93,11 +134,3 @@ def _group_of(key: str, capture: Capture) -> str | None:
     if key in capture.aliases or capture.data[key].nbytes < COMPARED_BYTES_MIN:
         return None
     return str(zlib.crc32(ascii(path[:-1]).encode()) % BUCKETS)
-
-
-def _digest_of(keys: list[str], capture: Capture, known: Digests) -> str:
-    """Also covers the keys and which tensors are tied, because the ranks derive their layout from those."""
-    total = blake2b(digest_size=DIGEST_BYTES)
-    for key, digest in sorted(known.of(keys).items()):
-        total.update(ascii((key, capture.aliases.get(key))).encode() + digest)
-    return total.hexdigest()

@@ -1,0 +1,28 @@
+"""Detects any change to the items of many containers, without a Python call for each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+from operator import is_
+from typing import Any
+
+
+class Contents:
+    """The keys and values that some containers hold now. It keeps them alive, and ignores what is in them."""
+
+    def __init__(self, containers: list[Any]) -> None:
+        self._containers, self._lengths = containers, list(map(len, containers))
+        self._filled = list(filter(None, containers))
+        self._filled += [each.values() for each in self._filled if isinstance(each, dict)]
+        self._items = list(chain.from_iterable(self._filled))
+
+    def are_unchanged(self) -> bool:
+        """Compares by identity, because equality would confuse ``1`` with ``True``, and fail for tensors."""
+        has_same_lengths = list(map(len, self._containers)) == self._lengths
+        return has_same_lengths and are_same(chain.from_iterable(self._filled), self._items)
+
+
+def are_same(first: Iterable[Any], second: Iterable[Any]) -> bool:
+    """Return whether two iterables of the same length yield the same objects."""
+    return all(map(is_, first, second))

@@ -1,0 +1,60 @@
+"""Stores a long list of flat dictionaries, such as a Trainer's ``log_history``, as MessagePack."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY
+
+TAG = "log"
+ENTRIES_FROM = 64
+BLOCK_ENTRIES = 512
+"""A block stays in the CPU cache between its check and its encoding."""
+_ARRAY_TAG = b"\xdd"
+
+
+def is_log(value: list[Any]) -> bool:
+    return len(value) > ENTRIES_FROM and (_is_flat(value[:1]) or _is_flat(value[-1:]))
+
+
+def pack(entries: list[Any], encode: Callable[[Any], Any]) -> dict[str, Any]:
+    """``encode`` converts the entries that MessagePack would not restore exactly."""
+    blocks, others = list[bytes](), {}
+    for start in range(0, len(entries), BLOCK_ENTRIES):
+        block = entries[start : start + BLOCK_ENTRIES]
+        if (packed := _packed(block)) is None:
+            for index, each in enumerate(block):
+                if _packed([each]) is None:
+                    others[start + index], block[index] = encode(each), {}
+        blocks.append(packed or msgspec.msgpack.encode(block))
+    content = bytearray().join([_ARRAY_TAG, len(blocks).to_bytes(4, "big"), *blocks])
+    return {TYPE_KEY: TAG, "blocks": np.frombuffer(content, np.uint8), "others": others}
+
+
+def unpack(saved: dict[str, Any]) -> list[Any]:
+    """Return the entries. Those that ``encode`` has converted still have to be decoded."""
+    entries = [each for block in msgspec.msgpack.decode(saved["blocks"].tobytes()) for each in block]
+    for index, each in saved["others"].items():
+        entries[index] = each
+    return entries
+
+
+def _packed(entries: list[Any]) -> bytes | None:
+    with suppress(OverflowError, UnicodeError):  # an integer beyond 64 bits, or a lone surrogate
+        if _is_flat(entries):
+            return msgspec.msgpack.encode(entries)
+    return None
+
+
+def _is_flat(entries: list[Any]) -> bool:
+    """Return whether all entries are dictionaries from strings to scalars."""
+    if {*map(type, entries)} != {dict}:
+        return False
+    values = internals.referents(*entries)  # it includes the keys too, unless all of them are strings
+    return len(values) == sum(map(len, entries)) and SCALARS.issuperset(map(type, values))

@@ -1,0 +1,103 @@
+"""Finds the modules whose attributes are the same objects as at their last full comparison."""
+
+from __future__ import annotations
+
+import enum
+from collections import OrderedDict
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.state import objects
+from procguard.adapters.torch.state.graph import NESTING_MAX, Node, ObjectGraph
+from procguard.adapters.torch.state.shortcuts.contents import Contents, are_same
+from procguard.adapters.torch.state.values import SCALARS
+
+BLOCK_MODULES = 32
+"""A change to one module has this many compared in full."""
+ITEMS_MAX = 1024
+PAUSE_MAX = 256
+"""The most comparisons for which a block that keeps changing is not recorded."""
+_MUTABLE, _IMMUTABLE = (dict, OrderedDict, list, set), (tuple, frozenset, torch.Size)
+
+
+class SettledModules:
+    """Covers the modules whose tensors the caller of ``graph`` saves."""
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        modules: list[Node] = []
+        self._others: list[Node] = []
+        for node in graph.nodes.values():
+            is_covered = isinstance(owner := node.get(), nn.Module) and graph.is_saved_by_caller(owner)
+            (modules if is_covered else self._others).append(node)
+        starts = range(0, len(modules), BLOCK_MODULES)
+        self._blocks = [_Block(graph, modules[start : start + BLOCK_MODULES]) for start in starts]
+
+    def unsettled(self) -> list[Node]:
+        """Return the objects that may have changed since the last call. The caller must compare them now."""
+        return [*self._others, *(node for block in self._blocks for node in block.unsettled())]
+
+
+class _Block:
+    def __init__(self, graph: ObjectGraph, nodes: list[Node]) -> None:
+        self._graph, self._nodes = graph, nodes
+        self._contents: Contents | None = None
+        self._modules: list[nn.Module] = []
+        self._attributes: list[dict[str, Any]] = []
+        self._uncovered: list[Node] = []
+        self._pause = self._next_pause = 0
+
+    def unsettled(self) -> list[Node]:
+        if self._contents is not None:
+            if self._contents.are_unchanged() and are_same(map(vars, self._modules), self._attributes):
+                self._next_pause = 0
+                return self._uncovered
+            self._contents, self._modules, self._attributes = None, [], []
+            self._pause, self._next_pause = self._next_pause, min(PAUSE_MAX, 4 * self._next_pause or 4)
+        if self._pause:
+            self._pause -= 1
+        else:
+            self._record()
+        return self._nodes
+
+    def _record(self) -> None:
+        containers: list[Any] = []
+        self._uncovered = []
+        for node in self._nodes:
+            if (module := node.get()) is not None and (own := self._containers_of(module)):
+                self._modules.append(module)
+                containers += own
+            else:
+                self._uncovered.append(node)
+        self._attributes, self._contents = list(map(vars, self._modules)), Contents(containers)
+
+    def _containers_of(self, module: nn.Module) -> list[Any]:
+        """Return the containers whose items decide all of a module's members, if there are such."""
+        children, unsaved = internals.children_of(module), internals.non_persistent_names_of(module)
+        has_tensors = unsaved or any(isinstance(each, torch.Tensor) for each in vars(module).values())
+        if has_tensors or not isinstance(children, dict):
+            return []
+        found = [vars(module), children, unsaved]
+        return (
+            found
+            if all(self._collect(each, found, 0) for each in objects.members_of(module).values())
+            else []
+        )
+
+    def _collect(self, value: Any, found: list[Any], nesting: int) -> bool:
+        """Add the mutable containers in ``value``. Returns False if it can also change in other ways."""
+        kind = type(value)
+        if kind in SCALARS or isinstance(value, (enum.Enum, torch.dtype, torch.device)):
+            return True
+        if self._graph.path_of(value) is not None:
+            # A record keeps its values alive, and a script may drop its own objects to free their memory.
+            is_of_library = objects.library_of(kind) is not None and not isinstance(value, nn.Module)
+            return is_of_library or self._graph.is_saved_by_caller(value)
+        if kind not in (*_MUTABLE, *_IMMUTABLE) or len(value) > ITEMS_MAX or nesting >= NESTING_MAX:
+            return False
+        if kind in _MUTABLE:
+            found.append(value)
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        return all(self._collect(each, found, nesting + 1) for each in items)
