@@ -196,17 +196,14 @@ def test_the_lighthouse_moves_only_if_it_is_unreachable_and_its_lease_lapses(kin
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (takeovers, 2)
 
 
-SEEDS_OF_LIMITATIONS = {
-    33: "A replacement starts a new job while the nodes that are finishing the last one are frozen.",
-    2226: "A relaunch restarts its lighthouse after a storage fault.",
-    2591: "A late rank of a finished job is taken for a new training phase, so its node exits with 1.",
-}
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=limitation(why)) for seed, why in SEEDS_OF_LIMITATIONS.items()]
+    "seed",
+    [
+        pytest.param(33, id="a replacement arrives while the finishing nodes are frozen"),
+        pytest.param(2226, id="node 0 of a relaunch takes an abandoned lease late"),
+        pytest.param(2591, id="a rank joins after its peer has finished"),
+    ],
 )
 def test_a_launch_that_overlaps_with_the_end_of_a_job_violates_no_invariant(seed):
-    if violations := run_job(plan_of(seed)).violations:
-        pytest.fail(str(violations[0]))
+    assert run_job(plan_of(seed)).violations == []

@@ -174,7 +174,7 @@ class Hosting:
         self._problem, self._problem_since, self._problem_at = "", inf, -inf
         """The last storage error, and when the errors of its outage began and ended."""
         self._seen_at = self._contact_at = self._waiting_since = now
-        self._holder_answered_at = -inf
+        self._holder_answered_at = self._owner_met_at = -inf
         self._predecessor, self._other_holder_heard_at = "", now
         """The holder that this launcher has replaced, and the last sign of life of another holder."""
         self._conflict, self._conflict_since = "", inf
@@ -218,7 +218,9 @@ class Hosting:
         if record is None or (record.holder and not self._is_ours(record)) or record.is_released:
             return self._has_read and not (self.is_serving and self._writing)
         is_confirmed = answer is not None and answer.owner == record.holder
-        return is_confirmed or (not self.is_serving and now - self._seen_at > LAPSED_S + NEWCOMER_DELAY_S)
+        # A node 0 that started later also takes an abandoned lease later, and then restarts its lighthouse.
+        waited_s = now - max(self._seen_at, self._owner_met_at)
+        return is_confirmed or (not self.is_serving and waited_s > LAPSED_S + NEWCOMER_DELAY_S)
 
     def _is_ours(self, record: LeaseRecord) -> bool:
         return record.launch == self._settings.launch and self.job in ("", record.job)
@@ -400,6 +402,8 @@ class Hosting:
 
     def _accept(self, answer: NodeListAnswer, now: float) -> None:
         settings, record = self._settings, self._record
+        if self.answer is None or self.answer.owner != answer.owner:
+            self._owner_met_at = now
         self.answer, self._contact_at, self._epoch = answer, now, max(self._epoch, answer.epoch)
         self._contact_number = max(answer.lease_number, record.number if record else 0)
         if not self._may_join:
@@ -570,7 +574,9 @@ class Hosting:
 
     def _next_record(self) -> LeaseRecord:
         settings, last = self._settings, self._record or LeaseRecord(0)
-        is_unfinished = last.outcome is None and not self._is_behind(last)
+        # Until the holder releases the lease, replicas that have finished training may only be frozen.
+        has_ended = last.outcome is not None and (last.is_released or bool(settings.job_prefix))
+        is_unfinished = not has_ended and not self._is_behind(last)
         continues = self._is_ours(last) and (self.is_holder or self.has_joined or is_unfinished)
         if not (continues or self.has_joined):
             self._epoch = 0

@@ -71,6 +71,8 @@ class Launch(Generic[M]):
         notified_groups: (node rank, group name) pairs. A pair is added when the group's launcher reports that
             it is exiting because the job has ended.
         dissolved: the groups that have given a node to another group, and so cannot return with their state.
+        started_ranks: for each group whose start this lighthouse has seen, its attempt and the ranks that
+            have joined and left in it.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         inherited_step: the newest step that this lighthouse knows an earlier one to have reached.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
@@ -91,6 +93,7 @@ class Launch(Generic[M]):
         self.nodes: dict[int, Node] = {}
         self.notified_groups: set[tuple[int, str]] = set()
         self.dissolved: set[str] = set()
+        self.started_ranks: dict[str, tuple[str, set[int]]] = {}
         self.has_trained = False
         self.early_feed: Feed | None = None
         self.previous_phase: JobRecord | None = None

@@ -105,6 +105,11 @@ class Launches:
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
         """Assign a member to a launch. If its process is rejoining, ``earlier`` is its old ``Member``."""
         is_new = earlier is None and hello.claim is None and not (hello.rounds or hello.epoch)
+        latest = self.latest.get(job.job_id)
+        if is_new and latest is not None and _is_late_rank(latest, member, hello.group_rank):
+            self._assign(member, latest)
+            job.launch = latest
+            return
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
         if last is not None and not last.live and not last.has_exited:
@@ -124,6 +129,7 @@ class Launches:
             # so assume a failure.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
+            _insert_bounded(launch.started_ranks, member.group, (origin.attempt, set()), GROUPS_KEPT_MAX)
         self._assign(member, launch)
         job.launch = self.latest.get(job.job_id, launch)
 
@@ -158,6 +164,8 @@ class Launches:
         if member.has_exited:
             launch.record.record_role(Departure(member.group, reason, member.step, attempt, is_main=is_main))
             return
+        if (started := launch.started_ranks.get(member.group)) and started[0] == attempt:
+            started[1].update(member.slots)
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
         reason = reason or _DEFAULT_LEAVE_REASONS[0 if missed_drain else member.stop_scope]
         was_holder, member.has_exited = launch.is_holder(member), True
@@ -286,6 +294,18 @@ class Launches:
             job.launch = launch
             _insert_bounded(self.latest, job.job_id, launch, JOBS_KEPT_MAX)
         return start
+
+
+def _is_late_rank(launch: Launch[Member], member: Member, rank: int) -> bool:
+    """Return whether a rank is only now joining, although others of its attempt have already finished.
+
+    That happens if they resume from the final checkpoint, and so need no quorum.
+    """
+    origin, last = member.provenance or _NO_PROVENANCE, launch.record.departures.get(member.group)
+    attempt, ranks = launch.started_ranks.get(member.group, ("", set()))
+    if not (origin.launch_id and ranks and last and last.reason is LeaveReason.FINISHED):
+        return False
+    return last.attempt == attempt == origin.attempt and rank not in ranks
 
 
 def _begins_next_launch(launch: Launch[Member], group: str, origin: Provenance) -> bool:
