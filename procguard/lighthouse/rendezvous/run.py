@@ -343,6 +343,8 @@ class Run:
         self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
+        # From this, a node that was left out learns that it is a spare, and stops writing the job's report.
+        self.waiting = NOT_WAITING._replace(have=len(requesting) - len(outcome))
         return formed
 
     def _choose_nodes(

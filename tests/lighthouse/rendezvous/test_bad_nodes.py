@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.wire.rendezvous_messages import COLD_RETRY, FailureOrigin
+from procguard.wire.rendezvous_messages import COLD_RETRY, FailureOrigin, RoundReason
 from tests.lighthouse.rendezvous.world import World
 
 FILES = sorted(Path(__file__).with_name("scenarios").glob("*.txt"))
@@ -23,6 +23,12 @@ def show(world):
 def actions(world):
     history = world.run.round.history
     return history.actions if history else ()
+
+
+def test_an_excluded_node_learns_that_it_is_a_spare_when_the_round_forms():
+    job = World("abs", "2:2")
+    job.break_links("ab")
+    assert job.nodes.status("b").waiting[:2] == (RoundReason.GOES_ON, 1)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)

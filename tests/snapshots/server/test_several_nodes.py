@@ -248,6 +248,15 @@ def test_a_leaving_node_is_announced_until_its_part_is_written(start, tmp_path, 
     assert directory.staged_ranks(7, "session-7") == {1}
 
 
+def test_an_excluded_node_stages_its_part_of_each_snapshot_that_the_others_may_have(start, tmp_path):
+    (_, excluded), directory = start(2), CheckpointDirectory(tmp_path)
+    for step in 6, 7:
+        excluded.snapshot(step)
+    excluded.server.hand_over()
+    until(lambda: all(directory.staged_ranks(step, f"session-{step}") == {1} for step in (6, 7)))
+    assert not directory.steps()
+
+
 def test_the_wait_for_a_node_that_was_lost_during_its_handover_ends_and_is_not_repeated(
     start, tmp_path, monkeypatch
 ):
