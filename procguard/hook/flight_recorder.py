@@ -51,9 +51,10 @@ class FlightRecorder:
             self._compiled_at = now
         return self._compiled_at
 
-    def _statuses(self) -> dict[str, Any]:
+    def _statuses(self, *, finds_groups: bool = True) -> dict[str, Any]:
         try:
-            self._find_groups()
+            if finds_groups:  # takes time in proportion to the world size
+                self._find_groups()
             statuses = [
                 json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
             ]
@@ -71,11 +72,11 @@ class FlightRecorder:
         c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
         return hasattr(c10d, "get_rank") and bool(c10d.is_initialized())
 
-    def position(self) -> dict[str, tuple[int, int]] | None:
+    def position(self, *, finds_groups: bool = True) -> dict[str, tuple[int, int]] | None:
         """Return each group's last enqueued and last completed sequence number, or None if unknown."""
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         self._is_active |= hasattr(c10d, "destroy_process_group")
-        statuses = self._statuses()
+        statuses = self._statuses(finds_groups=finds_groups)
         if self._has_failed:
             return None
         try:
@@ -89,7 +90,7 @@ class FlightRecorder:
 
     def pending_backends(self) -> set[str] | None:
         """Return the backends that have an unfinished collective, or None if that is unknown."""
-        if not (self.is_initialized() and (position := self.position())):
+        if not (self.is_initialized() and (position := self.position(finds_groups=False))):
             return None
         native = sys.modules["torch._C._distributed_c10d"]
         names = [backend for dump, backend in DUMP_FUNCTIONS.items() if hasattr(native, f"{dump}_json")]
