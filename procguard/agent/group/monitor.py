@@ -154,7 +154,8 @@ class WorkerMonitor:
     def on_stall(self, stall: Stall) -> machine.WorkerHangs | None:
         """Handle a timeout or a deadlock: mark the blamed workers as hung, and return an event.
 
-        Return None if ``stall`` is from an earlier round, or if all workers have exited.
+        Return None if ``stall`` is from an earlier round, if all workers have exited, or if a restart has
+        not avoided a broken link.
         """
         running, workers = self._state.pids, self._state.group.workers
         if stall.round is not self._state.round or not running:

@@ -68,7 +68,10 @@ class StragglerMachine:
     def __init__(self) -> None:
         self._accounts: dict[str, _Account] = {}
         self._current: set[str] = set()
-        self._window_times: deque[float] = deque(maxlen=HORIZONS[-1])
+        self._window_times: deque[float] = deque(maxlen=2 * HORIZONS[-1])
+
+    def begin_round(self) -> None:
+        self._window_times.clear()
 
     @property
     def summary(self) -> str:
@@ -92,15 +95,18 @@ class StragglerMachine:
                     f"{name} is a straggler: the other ranks wait about {cost:.0%} of each step for it"
                 )
             account = self._accounts.setdefault(name, _Account())
-            # A median follows a change after half its windows, both when a slowdown begins and when it ends.
-            # Only a rank that has been slow from the start is charged for the time before it was found.
-            is_from_start = len(self._window_times) <= windows + 1 < HORIZONS[-1]
-            slow_s = min(now - account.until, median(self._window_times) * (windows if is_from_start else 1))
+            slow_s = min(now - account.until, median(self._window_times) * self._slow_windows(windows))
             account.lost_s += cost * slow_s
             account.slow_s += slow_s
             account.until = now
         self._current = set(found)
         return lines
+
+    def _slow_windows(self, horizon: int) -> int:
+        """Return for how many windows a rank has been slow when this horizon first proves it."""
+        # A median follows a change after half its windows, and another node's load can be two windows old.
+        is_from_start = len(self._window_times) <= horizon + 2
+        return len(self._window_times) if is_from_start else horizon // 2 + 1
 
     def _find(self, loads: Mapping[str, Load]) -> dict[str, tuple[float, int]]:
         """Return each straggler's cost, and the shortest horizon that proves it."""

@@ -153,6 +153,7 @@ class WorldWatch:
 
     def begin_round(self, round_: Round, workers: Sequence[Worker], host: str) -> None:
         self._end_round()
+        self._thread.call(self._stragglers.begin_round)
         empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
         self._watch = _RoundWatch(self._hook, self._exchange_values, round_, empty_states)
 

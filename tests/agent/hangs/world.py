@@ -46,6 +46,7 @@ class World:
             stopped,
             in_debugger,
             self.new,
+            self.restart,
             self.stand,
             self.train,
             self.summary,
@@ -55,8 +56,12 @@ class World:
 
     def new(self, step_s=0.1):
         self.deadlocks, self.stragglers = DeadlockMachine(3, 3), StragglerMachine()
-        self.windows = [Windows(rank, f"node-{rank}") for rank in range(3)]
+        self.restart()
         self.now, self.step_s, self.notes, self.random = 0, step_s, {}, Random(0)
+
+    def restart(self):
+        self.stragglers.begin_round()
+        self.windows = [Windows(rank, f"node-{rank}") for rank in range(3)]
 
     def stand(self, seconds, *ranks, down=(), silent=()):
         """Report these samples every second, except from the ``silent`` launchers. ``down`` has links."""
