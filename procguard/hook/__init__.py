@@ -7,6 +7,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
+- ``teardown`` shortens the exit after an exception.
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
   that has already imported the script's packages. ``patches`` and ``trial`` find what that would change.
@@ -14,6 +15,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import sys
@@ -36,6 +38,17 @@ def install() -> None:
 
         standby.serve()
     settings = take_settings()
+    if settings.get("is_store"):
+        from . import store_program
+
+        try:
+            store_program.main()
+        finally:  # this fork of the standby must not continue into the script
+            os._exit(1)
+    if settings.get("reports_updates"):  # a job without replicas, which resumes from its snapshots
+        from . import teardown
+
+        atexit.register(teardown.skip_collection_after_exception)
     is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
     if settings.get("auto_prepare") or settings.get("reports_updates") or is_replicated:
         from . import joining

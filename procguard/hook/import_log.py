@@ -44,7 +44,7 @@ class ImportLog:
         self._environment_diffs: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
         """Maps each module, in import order, to an index into ``_environment_diffs``."""
-        self._preloaded = set(sys.modules)
+        self._preloaded = {*sys.modules, "distutils"}  # setuptools provides its own copy under that name
         self._process_state = _process_state()
         self._finders = {id(each): each for each in sys.meta_path}
         sys.meta_path.insert(0, self)

@@ -13,11 +13,13 @@ from __future__ import annotations
 import json
 import logging
 import os
+import select
+import signal
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,6 +29,7 @@ from procguard import hook
 from procguard.env import Variable
 from procguard.errors import UsageError
 from procguard.hook import channel, joining, tracebacks, trial
+from procguard.process.spawn import MainProcess
 from procguard.system.fork_lock import fork_lock
 from procguard.system.threads import start_thread
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
@@ -39,6 +42,9 @@ PROGRAM = Path(hook.__file__).with_name("store_program.py")
 OPEN_TIMEOUT_S = 300.0
 ANSWER_TIMEOUT_S = 5.0
 BUSY_TIMEOUT_S = 1.0
+
+StoreForker = Callable[[Sequence[int]], MainProcess | None]
+"""Forks the store's process from the standby, given its standard streams."""
 
 
 class WorkerHook:
@@ -127,6 +133,11 @@ class WorkerHook:
         if self._store:
             self._store.end_round()
 
+    def prepare_store(self, fork: StoreForker) -> None:
+        """A node that has just taken over rank 0 would otherwise import torch while all ranks wait."""
+        if self._store:
+            self._store.prepare(fork)
+
     def environment(
         self, local_rank: int, inherited: Mapping[str, str], progress_socket: str
     ) -> dict[str, str]:
@@ -163,11 +174,31 @@ def query_hook(path: Path, request: str, timeout_s: float) -> Any:
         return channel.receive(connection)
 
 
+class _ForkedStore:
+    """The methods of ``Popen`` that ``StoreHost`` uses."""
+
+    def __init__(self, process: MainProcess) -> None:
+        self._process = process
+
+    def poll(self) -> int | None:
+        return self._process.status()
+
+    def kill(self) -> None:
+        with suppress(OSError):
+            self._process.signal(signal.SIGKILL)
+
+    def wait(self) -> None:
+        exited = select.poll()
+        exited.register(self._process.pidfd, select.POLLIN)
+        exited.poll()
+        self._process.close()
+
+
 class StoreHost:
     """Listens for rank 0's requests on the Unix socket ``path``. Raises ``OSError`` if it cannot bind."""
 
     def __init__(self, path: Path) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | _ForkedStore | None = None
         self._control: socket.socket | None = None
         self._lock = threading.Lock()
         """Serializes requests to the subprocess."""
@@ -182,6 +213,17 @@ class StoreHost:
             raise
         self._thread = start_thread("procguard-store", self._serve)
 
+    def prepare(self, fork: StoreForker) -> None:
+        """Fork the subprocess for one round, unless it exists."""
+        if self._process is not None:
+            return
+        with self._lock, suppress(OSError):
+            self._kill_and_reap()
+            self._control, theirs = socket.socketpair()
+            with theirs, open(os.devnull, "wb") as null:
+                if process := fork([theirs.fileno(), null.fileno(), null.fileno()]):
+                    self._process = _ForkedStore(process)
+
     def end_round(self) -> None:
         """Close the store, but keep the subprocess for reuse.
 
@@ -190,7 +232,9 @@ class StoreHost:
         while not self._lock.acquire(timeout=BUSY_TIMEOUT_S):
             self._kill()
         try:
-            if self._process is not None:
+            if isinstance(self._process, _ForkedStore):  # a cold retry must use nothing of the standby
+                self._kill_and_reap()
+            elif self._process is not None:
                 self._call(None, ANSWER_TIMEOUT_S)
         finally:
             self._lock.release()

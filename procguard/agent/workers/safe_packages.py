@@ -31,6 +31,7 @@ _HTTP = """
 _UTILITIES = """
     procguard msgspec zmq psutil click rich pygments markdown_it mdurl colorama tqdm filelock packaging jinja2
     markupsafe pydantic pydantic_core annotated_types typing_inspection typing_extensions attr attrs six
+    setuptools _distutils_hack pkg_resources
     importlib_metadata zipp exceptiongroup tomli typer shellingham annotated_doc narwhals *__mypyc
 """
 SAFE_PACKAGES = tuple(f"{_PYTORCH}{_FRAMEWORKS}{_DATA}{_HTTP}{_UTILITIES}".split())

@@ -24,9 +24,9 @@ from procguard.agent.workers.hook import STARTUP_DIRECTORY, WorkerHook, query_ho
 from procguard.agent.workers.preload_plan import NodeImports, Plan
 from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.shared_imports import SharedImports, position_of
-from procguard.agent.workers.standby_process import StandbyProcess
+from procguard.agent.workers.standby_process import PLACEHOLDER_TOKEN, StandbyProcess
 from procguard.agent.workers.warm_policy import Duty
-from procguard.process.spawn import Forker, MainProcess
+from procguard.process.spawn import Forker, MainProcess, environment_of
 from procguard.system.threads import start_thread
 
 _log = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ class Standby:
 
     @contextmanager
     def starting(
-        self, starts: Sequence[WorkerStart], obstacle: str = "", *, is_trial: bool = False
+        self, starts: Sequence[WorkerStart], obstacle: str, *, is_trial: bool
     ) -> Iterator[Forker | None]:
         """Lock the standby while the workers start. Yield a function that forks a worker, or None.
 
@@ -121,6 +121,12 @@ class Standby:
         finally:
             if is_reserved:
                 self._lock.release()
+
+    def fork_store(self, start: WorkerStart, fds: Sequence[int]) -> MainProcess | None:
+        """While the workers are starting, fork a process that runs ``hook.store_program``."""
+        environment = environment_of(self._environment, {}, start.environment, PLACEHOLDER_TOKEN)
+        environment[hook.VARIABLE] = json.dumps({"path": STARTUP_DIRECTORY, "is_store": True})
+        return self._fork(False, start.command, environment, fds)
 
     def close(self) -> None:
         self._closed.set()
@@ -281,7 +287,13 @@ class Standby:
     def _should_rest(self, is_cpu_busy: bool) -> bool:
         if self.duty in (Duty.RELEASE, Duty.STAY_COLD):
             raise InterruptedError("it was released")
-        return self._is_default and not self._is_awaited and (is_cpu_busy or self.duty is Duty.PAUSE)
+        has_workers = bool(self._starts)
+        return (
+            self._is_default
+            and has_workers
+            and not self._is_awaited
+            and (is_cpu_busy or self.duty is Duty.PAUSE)
+        )
 
     def _preload(self, plan: Plan, command: Sequence[str], variables: Mapping[str, str]) -> list[str] | None:
         """Return the environment variables that the modules have read, or None if no standby is ready."""

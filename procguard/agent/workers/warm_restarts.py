@@ -5,13 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
+from typing import Any
 
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.standby import Standby
 from procguard.agent.workers.warm_policy import Facts, WarmPolicy
-from procguard.process.spawn import Forker
+from procguard.process.spawn import Forker, MainProcess
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.server.core import SnapshotServer
 
@@ -47,9 +49,18 @@ class WarmRestarts:
         if is_cold_retry:
             policy.stay_cold()
         with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
-            yield forker
+            first = starts[0].environment
+            if forker and policy.tries_attempts and first["RANK"] == "0" and first["WORLD_SIZE"] != "1":
+                yield partial(self._fork_with_store, forker, starts[0])
+            else:
+                yield forker
         policy.attempt_began(time.monotonic(), is_warm=standby.has_forked)
         standby.duty = policy.duty
+
+    def _fork_with_store(self, forker: Forker, first: WorkerStart, *worker: Any) -> MainProcess | None:
+        """The launcher can adopt a forked process only once it has begun to start workers."""
+        self._hook.prepare_store(partial(self._standby.fork_store, first))
+        return forker(*worker)
 
 
 def _spare_bytes() -> int:

@@ -37,9 +37,9 @@ FIRST, WARM, COLD = [False, 0, 0], [True, 1, 3], [False, 1, 3]
 """Whether an attempt is warm, its restart count, and the step from which it resumes."""
 
 
-def launch(job, habit, *options):
+def launch(job, habit, *options, standbys=1):
     launcher = sys.executable, "-c", LAUNCHER
-    return job.launch(SCRIPT, *OPTIONS, *options, arguments=(habit, "1"), launcher=launcher)
+    return job.launch(SCRIPT, *OPTIONS, *options, arguments=(habit, str(standbys)), launcher=launcher)
 
 
 def attempts(job, rank=0):
@@ -59,6 +59,26 @@ def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
     assert attempts(job) == [FIRST, WARM] + [COLD] * (habit != "none")
     assert REASONS.get(habit, "Resumed from step 3") in console
     assert "--warm-restart" not in console
+
+
+@pytest.mark.chaos
+@pytest.mark.long
+def test_a_spare_that_replaces_rank_0_forks_its_workers_and_the_store(job):
+    def node():
+        return launch(job, "lost", "--nnodes=2", f"--rdzv-conf=lighthouse_port={reserve_ports()}", standbys=3)
+
+    nodes = [node()]
+    job.until(lambda: read_lease(job.directory / "run1"))
+    nodes.append(node())
+    job.until((job.directory / "starts-1").exists, within_s=600)
+    nodes.append(node())
+    [pid] = job.until(lambda: job.lines("launcher-of-0"), within_s=600)
+    [lost] = [each for each in nodes if each.pid == int(pid)]
+    lost.lose()
+    assert [each.wait(600) for each in nodes if each is not lost] == [0, 0], job.logs()
+    assert [[start[0] for start in attempts(job, rank)] for rank in (0, 1)] == [[False, True]] * 2
+    assert "store_program" not in (job.directory / "siblings").read_text()
+    assert "Rank 0 serves the default store" not in job.logs()
 
 
 @pytest.mark.chaos

@@ -1,4 +1,4 @@
-"""Trains until every node has a standby, and then crashes: ``warm_script HABIT NODES``.
+"""Trains until NODES nodes have a standby, and then crashes: ``warm_script HABIT NODES``.
 
 HABIT is what a warm worker does differently. The result is compared with an uninterrupted run.
 """
@@ -16,6 +16,7 @@ RANK, RESTARTS = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_C
 if HABIT == "variable" and RESTARTS:
     os.environ["PYTORCH_JIT"] = "0"
 
+import psutil  # noqa: E402
 import torch  # noqa: E402
 
 from procguard.adapters.torch import Checkpointer  # noqa: E402
@@ -50,12 +51,19 @@ with Checkpointer(None, model, optimizer, snapshot_every=1) as checkpointer:
         time.sleep(1)
     for step in range(checkpointer.step, 6):
         train(model, optimizer, 2 if IS_WARM and HABIT == "differs" else 1)
-        if step == 3 and not RESTARTS:
+        if step == 3 and not (RESTARTS or IS_WARM):
             while standbys() < NODES:
                 time.sleep(0.1)
             torch.distributed.barrier()
+            if HABIT == "lost":
+                Path(f"launcher-of-{RANK}").write_text(f"{os.getppid()}\n")
+                time.sleep(3600)
             os._exit(7)
         checkpointer.end_step()
+if RANK == 0:
+    Path("siblings").write_text(
+        str([each.as_dict(["cmdline"]) for each in psutil.Process().parent().children()])
+    )
 reference = build()
 for _ in range(6):
     train(*reference)
