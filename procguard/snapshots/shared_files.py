@@ -33,7 +33,7 @@ class Previous(NamedTuple):
     """A rank's part of the newest checkpoint, and the file that it was read from."""
 
     part: Part
-    index: Path
+    index_file: Path
 
 
 class SharedFiles:
@@ -67,8 +67,9 @@ class SharedFiles:
             unchanged = {key for key, _ in self._content_ids.items() & previous.part.content_ids.items()}
             self.non_finite = unchanged.intersection(previous.part.non_finite, self._pending)
             for number, chunks in _files_in(previous.part).items():
-                path = previous.index.with_name(data_file(self._rank, number))
-                self._reuse(path, chunks, unchanged if _is_untouched(path, chunks, previous.index) else set())
+                path = previous.index_file.with_name(data_file(self._rank, number))
+                is_untouched = _is_untouched(path, chunks, previous.index_file)
+                self._reuse(path, chunks, unchanged if is_untouched else set())
         self._write([*self._pending.values()])
 
     def _reuse(self, path: Path, earlier: Sequence[Chunk], unchanged: set[str]) -> None:

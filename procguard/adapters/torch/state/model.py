@@ -133,7 +133,7 @@ class ModelState:
     def parameters_in(self, module: nn.Module) -> Iterable[torch.Tensor]:
         """Like ``module.parameters()``. For the whole model, those of the last ``read``."""
         if module is not self.model:
-            return module.parameters()
+            return list(module.parameters())
         return {id(each): each for each in self._tree.parameters.values()}.values()
 
     def buffers(self) -> dict[str, torch.Tensor]:
