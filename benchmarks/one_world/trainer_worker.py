@@ -29,10 +29,10 @@ class Control(TrainerCallback):  # type: ignore[misc]
 
     def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         step, is_last_rank = state.global_step, args.process_index == args.world_size - 1
+        paused_at = time.perf_counter()
         if is_last_rank:
             with open("journal.jsonl", "a", encoding="utf-8") as file:
                 print(json.dumps([step, time.monotonic()]), file=file)
-        paused_at = time.perf_counter()
         while os.path.exists(f"pause-{step}"):
             time.sleep(0.002)
         self._paused_s += time.perf_counter() - paused_at
