@@ -34,7 +34,7 @@ NAN_CAUSE = "the weights became NaN"
 M = TypeVar("M", bound=Struct)
 
 
-class Greeting(Struct, frozen=True):
+class Greeting(Struct, frozen=True, omit_defaults=True):
     protocol: int
     node: str
     """A random ID, with which ranks find out whether they share a node."""
