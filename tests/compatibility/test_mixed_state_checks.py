@@ -35,7 +35,8 @@ def test_replicas_of_different_releases_with_equal_states_do_not_diverge(start, 
     lighthouse("current")
     releases = [WITHOUT_WEIGHTS, "current"]
     for trainer in [start(each, "-c", TRAINER, 2, REPLICA_GROUP_ID=i) for i, each in enumerate(releases)]:
-        assert "result 1.0 [] 2" in trainer.finish()
+        trainer.finish()
+        assert "result 1.0 [] 2" in trainer.stdout.text
 
 
 @pytest.mark.parametrize("release", [WITHOUT_WEIGHTS, "current"])
@@ -45,4 +46,5 @@ def test_a_negated_array_is_found_and_healed_with_either_lighthouse(release, sta
     for trainer in [
         start("current", "-c", TRAINER, 3, *faults[each], REPLICA_GROUP_ID=each) for each in faults
     ]:
-        assert "result 1.0 [6] 3" in trainer.finish()
+        trainer.finish()
+        assert "result 1.0 [6] 3" in trainer.stdout.text
