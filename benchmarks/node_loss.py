@@ -1,8 +1,8 @@
 """What the loss of a node costs, compared with torchrun and ``async_save``, and what mirrors cost.
 
 Nodes are namespaces with two ranks each. A node is lost by cutting its link and then killing its processes.
-ProcGuard has default settings, except that only the "warm spare" case has warm restarts. Needs
-root and iproute2.
+ProcGuard has default settings, except that no standby imports while mirrors are measured. Needs root and
+iproute2. ``benchmarks.one_world`` measures ``lose_shard``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
@@ -34,7 +34,6 @@ STEADY_STEPS, SAVE_EVERY = 12, 10
 WINDOW_STEPS, COPY_STEPS = 100, 5
 START_S, LIMIT_S = 300.0, 90.0
 PAUSE_S_MAX, REPEATED_MAX, SLOWDOWN_MAX = 20.0, 2, 1.03
-WARM_RATIO_MAX = 0.35
 
 Commit = dict[str, Any]
 LAUNCH = (f"--nproc-per-node={RANKS}", "-m", "benchmarks.node_loss_worker")
@@ -175,21 +174,6 @@ def measure_node_0(report: Report, trials: int) -> None:
     ]
 
 
-def measure_shard(report: Report, trials: int) -> None:
-    costs = add_losses(report, "shard, ProcGuard", [lose_shard(COLD_WORLD, at) for at in range(trials)])
-    warm = add_losses(report, "shard, warm spare", [lose_shard(WORLD, at) for at in range(trials)])
-    plain = add_losses(
-        report, "shard, torchrun", [lose_shard(torchrun(str(NODES)), at) for at in range(trials)]
-    )
-    most = max(each.repeated for each in costs)
-    ratio = median(each.pause_s for each in warm) / median(each.pause_s for each in plain)
-    report.targets += [
-        Target.at_most("shard lost: most steps repeated", REPEATED_MAX, most),
-        Target.at_most("shard lost: pause with a warm spare relative to torchrun", WARM_RATIO_MAX, ratio),
-        Target.at_most("shard lost: resumes from disk", 0, sum(each.has_read_disk for each in costs + warm)),
-    ]
-
-
 def measure_mirrors(report: Report, trials: int) -> None:
     """Compare mean step times, because pacing may spread a copy's cost unevenly over the steps."""
     step_s: dict[str, float] = {}
@@ -219,7 +203,7 @@ def _mean_step_s(commits: Sequence[Commit]) -> float:
     return mean(map(_gap_s, pairwise(commits)))
 
 
-PARTS = {"node-0": measure_node_0, "shard": measure_shard, "mirrors": measure_mirrors}
+PARTS = {"node-0": measure_node_0, "mirrors": measure_mirrors}
 
 
 @click.command(context_settings={"show_default": True})

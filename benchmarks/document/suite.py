@@ -17,9 +17,10 @@ class Benchmark(NamedTuple):
     flags: tuple[str, ...] = ("",)
 
 
+ONE_WORLD_PARTS = ("crash", "lost_node", "snapshots", "streams", "step")
 SUITE = (
     Benchmark("failure_cost", 5),
-    Benchmark("node_loss", 13, ("--trials 3",)),
+    Benchmark("node_loss", 8, ("--trials 3",)),
     Benchmark("end_to_end", 8),
     Benchmark("vs_torchft", 7, ("--settings default --settings tuned",)),
     Benchmark("gray", 4),
@@ -37,7 +38,7 @@ SUITE = (
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
-    Benchmark("observer", 7),
+    Benchmark("one_world", 18, tuple(f"--part {each}" for each in ONE_WORLD_PARTS)),
     Benchmark("resume_check", 0.4),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),

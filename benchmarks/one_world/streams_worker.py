@@ -16,14 +16,14 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 FILES, ROWS_PER_FILE, ROWS_PER_GROUP, BATCH_SIZE = 4, 30_000, 1000, 50
 
 
-class Model(torch.nn.Linear):
+class Model(torch.nn.Linear):  # type: ignore[misc]
     def forward(self, x: torch.Tensor) -> Any:
         if int(x[0]) != trainer.state.global_step * BATCH_SIZE:
             raise ValueError(f"step {trainer.state.global_step} got sample {int(x[0])}")
         return {"loss": super().forward(x).sin().mean()}
 
 
-class Timer(TrainerCallback):
+class Timer(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if (state.global_step + 1) * BATCH_SIZE >= int(sys.argv[1]):
             os.kill(os.getpid(), signal.SIGTERM)

@@ -68,10 +68,11 @@ class WeightScan:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
         for each in filter(_is_readable, self._parameters()):
             by_device.setdefault(local(each).device, []).append(each)
-        found = []
+        found: list[torch.Tensor] = []
         for device, tensors in by_device.items():
             # A sum reads a tensor once and needs no memory, but it can overflow.
-            sums, finite = torch.stack([_values(each).sum() for each in tensors]).tolist(), []
+            sums = torch.stack([_values(each).sum() for each in tensors]).tolist()
+            finite: list[torch.Tensor] = []
             for each, total in zip(tensors, sums, strict=True):
                 is_finite = math.isfinite(total) or bool(
                     torch.stack(_values(each).aminmax()).isfinite().all()
