@@ -312,7 +312,7 @@ def _retryable_failure(event: Event) -> str:
     match event:
         case WorkerExited() if event.exit.kind is not ExitKind.CLEAN and event.exit.code != DO_NOT_RETRY:
             return f"local rank {event.local_rank}: {event.exit.text}"
-        case WorkerHangs(is_uninterruptible=False):
+        case WorkerHangs(is_uninterruptible=False) if not (event.origin and event.origin.links):
             return event.why
         case RoundCanceled() if event.kind.is_worker_failure:
             return event.why

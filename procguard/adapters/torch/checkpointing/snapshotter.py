@@ -302,6 +302,15 @@ class Snapshotter:
         if (newest := self._pool.newest) is not None:
             self._writes.write_now(newest.step, newest.read)
 
+    def drop_newest(self) -> bool:
+        """Drop this rank's part of the newest snapshot if it has an older one. Returns whether it did."""
+        pool = self._pool
+        steps = [held.metadata.part.step for each in pool.buffers if (held := each.slot.read_sealed())]
+        if pool.newest is None or min(steps, default=pool.newest.step) >= pool.newest.step:
+            return False
+        pool.clear(pool.newest.buffer)
+        return True
+
     def request_restart(self, reason: str) -> str:
         """Have ``procguard-run`` restart all workers, or else return why it does not."""
         if self._memory.link is None:

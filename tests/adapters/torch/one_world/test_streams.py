@@ -88,6 +88,42 @@ class FailsToLoad(Counting):
         raise NotImplementedError
 
 
+class StopsEarly(Counting):
+    """Like the next two, it omits state whose loss shows only hundreds of samples later."""
+
+    def __iter__(self):
+        for count, sample in enumerate(super().__iter__()):
+            if count < 1180:
+                yield sample
+
+
+class HoldsBackRareSamples(Counting):
+    def __iter__(self):
+        rare = []
+        for sample in super().__iter__():
+            if sample["x"][0] in (10, 410):
+                rare.append({"x": sample["x"].floor()})
+            else:
+                yield sample
+        yield from rare
+
+
+def without_duplicates():
+    seen = set()
+
+    def is_new(sample):
+        size = len(seen)
+        seen.add(int(sample["x"][0]) % 1180)
+        return len(seen) > size
+
+    class Filtered(Counting):
+        def __iter__(self):
+            yield from filter(is_new, super().__iter__())
+            seen.clear()
+
+    return Filtered()
+
+
 class Cursor(Counting):
     def __next__(self):
         self.position += 1
@@ -136,10 +172,21 @@ LOADERS = {
 }
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
-    "stream", [Counting, KeepsLoadedPosition, StateInIterator, Stateless, ForgetsItsBuffer, FailsToLoad]
+    "stream",
+    [
+        Counting,
+        KeepsLoadedPosition,
+        StateInIterator,
+        Stateless,
+        ForgetsItsBuffer,
+        FailsToLoad,
+        StopsEarly,
+        HoldsBackRareSamples,
+        without_duplicates,
+    ],
 )
 def test_a_stream_continues_exactly_whether_or_not_its_state_is_complete(tmp_path, stream, loader):
     is_exact = stream in (Counting, KeepsLoadedPosition, StateInIterator)

@@ -44,6 +44,14 @@ class WeightScan:
         known, self._infinite = self._infinite, set(map(id, changed))
         return Finding(any(map(_has_nan, changed)), not self._infinite <= known)
 
+    def has_nan_state(self, optimizer: Any) -> bool:
+        """Return whether the optimizer's state of a finite parameter holds a NaN."""
+        states = (each for key, each in getattr(optimizer, "state", {}).items() if id(key) in self._finite)
+        values = (each for state in states if isinstance(state, dict) for each in state.values())
+        return any(
+            isinstance(each, torch.Tensor) and _is_readable(each) and _has_nan(each) for each in values
+        )
+
     def sample(self, step: int) -> None:
         """Begin to read a few values, without waiting for the device."""
         tensors = [_values(each) for each in self._sampled if is_dense(each)]

@@ -42,6 +42,10 @@ class NanWatch:
             self._warn()
         elif earlier is not None:
             snapshots.console.withdraw(self._topic)
+        # Reading the optimizer's state at each snapshot would triple the cost of the check.
+        is_spoiled = self.rules.is_suspect(step + 1) and any(map(self._scan.has_nan_state, state.optimizers))
+        if is_spoiled and snapshots.drop_newest():
+            snapshots.request_restart(f"{NAN_CAUSE} through the optimizer's state of step {step}")
 
     def step_ended(self, step: int) -> None:
         self._has_saved_state |= self._snapshots.just_saved is not None

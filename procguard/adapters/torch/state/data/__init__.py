@@ -3,8 +3,9 @@
 - ``position``: the loaders that the training loop reads.
 - ``other_loaders``: the persistent workers of the rest.
 - ``tracker``: follows one ``DataLoader``. ``workers``: its counterpart in the loader's worker processes.
-- ``streams``: reads an ``IterableDataset`` and returns it to a batch, with the help of ``stream_members``.
-  ``stream_log``: its counterpart in the main process. ``dispatch``: streams that rank 0 reads for all ranks.
+- ``streams``: reads an ``IterableDataset`` and returns it to a batch, with ``stream_members`` and
+  ``stream_variables``. ``stream_log``: its counterpart in the main process.
+- ``dispatch``: streams that rank 0 reads for all ranks.
 - ``progress``: the console lines of a long replay.
 - ``first_batch`` and ``contents``: check in a resume that the data is still the same.
 - ``script_loaders``: finds the steps of a hand-written loop. ``followed``: one of its loaders, whose ``iter``

@@ -23,15 +23,16 @@ class ReplayProgress:
         self._began_at = time.monotonic()
         self._line_at = self._began_at + FIRST_LINE_S
 
-    def update(self, done: int) -> None:
+    def update(self, done: int, remark: str = "") -> None:
         self._report()
         now = time.monotonic()
         if now < self._line_at or not 0 < done < self._total or (dist.is_initialized() and dist.get_rank()):
             return
         self._line_at = now + LINE_INTERVAL_S
         _log.warning(
-            "Reading the epoch again up to the saved position: %d of %d batches, about %s left",
+            "Reading the epoch again up to the saved position: %d of %d batches, about %s left%s",
             done,
             self._total,
             format_duration((now - self._began_at) * (self._total - done) / done),
+            remark,
         )

@@ -34,6 +34,8 @@ class Bookmark(TypedDict):
     """The stream's attributes after the next batch. See ``stream_members``."""
     checksums: list[list[int]]
     """Those of the next batches."""
+    variables: list[str]
+    """The script's variables after those batches. See ``stream_variables``."""
 
 
 class StreamRecord(TypedDict):

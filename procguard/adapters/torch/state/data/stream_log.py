@@ -64,7 +64,10 @@ class StreamLog:
         while requests:
             replies |= ask(requests)
             requests = {reader: each for reader, each in requests.items() if not replies[reader].is_done}
-            progress.update(sum(each.batches for each in replies.values()))
+            problem = max(each.problem for each in replies.values())
+            progress.update(
+                sum(each.batches for each in replies.values()), problem and f". The stream's state {problem}"
+            )
         head = [replies[reader].head.pop(0) for reader in saved["head"] if replies[reader].head]
         return head, list(replies.values())
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from contextlib import suppress
-from copy import copy, deepcopy
+from copy import deepcopy
 from typing import Any
 
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.attributes import Attributes
+from procguard.adapters.torch.state.data import stream_variables
 from procguard.adapters.torch.state.graph import Node, ObjectGraph
 from procguard.adapters.torch.state.values import SCALARS
 
@@ -25,9 +26,7 @@ class Start:
         self._attributes, self._rng = attributes, rng.generator_state()
         self._record = attributes.capture(lambda node, *_: node.is_data, declared=False)
         self._members = [(owner, objects.members_of(owner)) for _, owner in _owners(attributes.graph)]
-        # The record omits large containers, which a load may fill in place.
-        values = (each for _, members in self._members for each in members.values())
-        self._contents = [(each, copy(each)) for each in values if type(each) in (list, dict, set)]
+        self._undo = stream_variables.backup(owner for owner, _ in self._members)
         self._dataset, self._declared = attributes.graph.object_at("dataset"), None
         with suppress(Exception), rng.preserved():
             if has_state(self._dataset):
@@ -47,9 +46,8 @@ class Start:
                 objects.remove(owner, key)
             for key, value in members.items():
                 objects.assign(owner, key, value)
-        for container, items in self._contents:
-            container.clear()
-            (container.extend if type(container) is list else container.update)(items)
+        for undo in self._undo:
+            undo()
 
 
 def has_state(value: Any) -> bool:

@@ -2,7 +2,7 @@
 
 A stream's ``state_dict()`` may omit something, such as a shuffle buffer. So a *bookmark* holds that state
 together with checksums of the batches that followed. A resume uses the state only if it yields those batches
-again. Otherwise, it reads the stream from its start.
+again, and leaves the script's variables as they were. Otherwise, it reads the stream from its start.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.attributes import Attributes
-from procguard.adapters.torch.state.data import stream_members
+from procguard.adapters.torch.state.data import stream_members, stream_variables
 from procguard.adapters.torch.state.data.contents import checksums_of
 from procguard.adapters.torch.state.data.records import Bookmark, RandomState
 from procguard.adapters.torch.state.graph import ObjectGraph
@@ -48,6 +48,8 @@ class SeekReply:
     has_used_bookmark: bool = False
     head: list[Any] = field(default_factory=list)
     worker_state: Any = None
+    problem: str = ""
+    """Why the bookmark was not used."""
 
 
 class _StateEncoder(ObjectEncoder):
@@ -81,6 +83,8 @@ class StreamReader:
         self._start = stream_members.Start(attributes) if is_resuming else None
         self._iterator, self._fetch = open_fetcher()
         self._batches = 0
+        self._constants: set[str] | None = None
+        """The local numbers after the iteration's first batch, such as the position at which it began."""
         self._seeking: Iterator[SeekReply] | None = None
         self.new_bookmark: Bookmark | None = None
         self._unfinished: Bookmark | None = None
@@ -110,7 +114,15 @@ class StreamReader:
     def _next(self, index: Any) -> Any:
         batch = self._fetch(index)
         self._batches += 1
+        if self._constants is None and self._due_at < inf:
+            self._measured(self._find_constants)
         return batch
+
+    def _variables(self) -> set[str]:
+        return set(stream_variables.summarize([self._dataset, self._iterator]))
+
+    def _find_constants(self) -> None:
+        self._constants = set(filter(stream_variables.is_number, self._variables()))
 
     def _measured(self, work: Callable[[], None]) -> None:
         began_at = time.thread_time()
@@ -132,6 +144,7 @@ class StreamReader:
             later_rng=[],
             members={},
             checksums=[],
+            variables=[],
         )
 
     def _extend_bookmark(self, batch: Any, batch_size: int) -> None:
@@ -143,6 +156,7 @@ class StreamReader:
             bookmark["members"] = stream_members.describe(self._attributes.graph)
         bookmark["checksums"].append(checksums)
         if len(bookmark["checksums"]) >= max(CHECKED_BATCHES_MIN, ceil(CHECKED_SAMPLES / batch_size)):
+            bookmark["variables"] = sorted(self._variables().difference(self._constants or ()))
             self.new_bookmark, self._unfinished = bookmark, None
             self._due_at = time.monotonic() + (self._cost_s - FREE_COST_S) / OVERHEAD
 
@@ -162,9 +176,12 @@ class StreamReader:
             for _ in range(request.head):
                 final.head.append(self._next(request.index))
             if request.bookmark is not None:
-                with suppress(Exception):  # the script itself may never call ``load_state_dict``
-                    final.has_used_bookmark = self._try_bookmark(request.bookmark, request.index)
-                if not final.has_used_bookmark:
+                try:
+                    final.problem = self._try_bookmark(request.bookmark, request.index)
+                except Exception as error:  # noqa: BLE001  # the script itself may never load a state
+                    final.problem = f"leads to {error!r:.200}"
+                final.has_used_bookmark = not final.problem
+                if final.problem:
                     self._rewind()
                     self._iterator, self._fetch = self._open_fetcher()
                     rng.restore_generators(first_rng, 0)
@@ -172,7 +189,7 @@ class StreamReader:
             while self._batches < request.batches:
                 self._next(request.index)
                 if time.monotonic() >= reply_at:
-                    yield SeekReply(self._batches)
+                    yield SeekReply(self._batches, problem=final.problem)
                     reply_at = time.monotonic() + REPLY_S
         yield final
 
@@ -180,9 +197,11 @@ class StreamReader:
         assert self._start is not None
         # A generator's ``finally`` block may change the dataset, so it runs first.
         self._iterator, self._fetch, self._batches = None, lambda index: None, 0
+        self._constants = None
         self._start.restore()
 
-    def _try_bookmark(self, bookmark: Bookmark, index: Any) -> bool:
+    def _try_bookmark(self, bookmark: Bookmark, index: Any) -> str:
+        """Return what is wrong with the stream's state, or an empty string."""
         self._rewind()
         graph, states = self._attributes.graph, decoded(bookmark["states"])
         self._attributes.apply(bookmark["random"]["attributes"], marks=False)
@@ -197,7 +216,8 @@ class StreamReader:
             if number < len(rng_states):
                 rng.restore_generators(rng_states[number], 0)
             if checksums_of(self._next(index)) != expected:
-                return False
+                return "leads to other samples"
             if not number:
                 stream_members.remove_traces_of_load(graph, before, bookmark["members"])
-        return True
+        missing = set(bookmark["variables"]) - self._variables()
+        return f"does not restore {min(missing).rpartition('=')[0]}" if missing else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import Checkpointer
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
 from tests.harness.waiting import until
@@ -35,11 +36,12 @@ def launcher(request, monkeypatch):
     return running
 
 
-def train(directory, faults, snapshot_every=1):
+def train(directory, faults, snapshot_every=1, spoils_momentum_at=None):
     """``faults`` has a value for one element of the gradient, by step. Also returns the resumed step."""
     torch.manual_seed(0)
     model = nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+    first = None
     with suppress(Crash), Checkpointer(directory, model, optimizer, snapshot_every=snapshot_every) as saver:
         first = saver.step
         for step in range(first + 1, 13):
@@ -47,6 +49,8 @@ def train(directory, faults, snapshot_every=1):
             model(torch.randn(2, 4)).softmax(1)[:, 0].sum().backward()
             model.weight.grad[3, 3] += faults.get(step, 0)
             optimizer.step()
+            if step == spoils_momentum_at:
+                optimizer.state[model.bias]["momentum_buffer"][0] = torch.nan
             saver.end_step()
     return first, model.weight.tolist()
 
@@ -57,6 +61,19 @@ def test_no_snapshot_holds_a_single_wrong_element(tmp_path, launcher, caplog, va
     train(tmp_path / "run", {8: value}, every)
     assert train(tmp_path / "run", {}, every) == (resumed, train(tmp_path / "healthy", {})[1])
     assert len(launcher.reasons) == 1 and "differ" not in caplog.text
+
+
+def test_a_snapshot_whose_optimizer_state_has_caused_the_nan_is_dropped(tmp_path, launcher, monkeypatch):
+    train(tmp_path / "run", {}, spoils_momentum_at=8)
+    request_restart = Snapshotter.request_restart
+
+    def request_and_close(snapshots, reason):
+        with closing(snapshots):  # as the exit of a real worker would
+            request_restart(snapshots, reason)
+
+    monkeypatch.setattr(Snapshotter, "request_restart", request_and_close)
+    train(tmp_path / "run", {})
+    assert train(tmp_path / "run", {}) == (7, train(tmp_path / "healthy", {})[1])
 
 
 def test_a_nan_at_a_later_step_is_another_fault(tmp_path, launcher):
