@@ -130,9 +130,11 @@ class Standby:
             self._begin_trial(request["environment"])
 
     def _begin_trial(self, environment: dict[str, str]) -> None:
-        """Accept the values that the imports have read, and those with which a cold worker has trained."""
+        """Accept the values that the imports have read or set, and those of a cold worker."""
         cold = {**environment, **self._final}
         variables = {key: {*values, cold.get(key)} for key, values in self._preloader.values.items()}
+        for key in variables.keys() & self._preloader.changes.keys():
+            variables[key].add(self._preloader.changes[key])
         directory = os.path.dirname(json.loads(environment[VARIABLE])["prefix"])
         trial.pending.append(trial.Trial(directory, variables))
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from procguard.system.signals import PREEMPTION_SIGNALS
 
+_preemptions: list[int] = []
 _DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 """Signals that Python ignores at startup. ``subprocess`` already restores their defaults in children."""
@@ -64,16 +65,22 @@ def stop_signals(
 
 def treat_preemption_as_sigterm() -> None:
     """Raise SIGTERM on the first preemption signal. A repeated one must not shorten the grace period."""
-    received: list[int] = []
+    _preemptions.clear()
 
     def handle(number: int, frame: object) -> None:
-        received.append(number)
-        if len(received) == 1:
+        _preemptions.append(number)
+        if len(_preemptions) == 1:
             signal.raise_signal(signal.SIGTERM)
 
-    for number in PREEMPTION_SIGNALS:
+    # A container's stop signal can also be a real-time signal.
+    for number in (*PREEMPTION_SIGNALS, *range(signal.SIGRTMIN, signal.SIGRTMAX)):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, handle)
+
+
+def signal_as_sent(number: int) -> int:
+    """Return the preemption signal for which a SIGTERM stands, or else ``number``."""
+    return _preemptions[0] if _preemptions and number == signal.SIGTERM else number
 
 
 class Terminal:

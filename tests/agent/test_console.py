@@ -6,6 +6,7 @@ In the expected text, ``<n>`` is a number, ``<time>`` a duration, ``<host>`` thi
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import socket
@@ -401,6 +402,15 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
         last,
         edit=partial(SLOW_START.sub, ""),
     )
+
+
+@pytest.mark.parametrize(
+    ("number", "name"), [(signal.SIGUSR2, "SIGUSR2"), (signal.SIGRTMIN + 3, "signal <n>")]
+)
+def test_a_preemption_signal_is_named_as_it_was_sent(start, number, name):
+    job = start(WORKER, "--nproc-per-node=2").wait_until_ready(2)
+    os.kill(job.launcher.pid, number)
+    job.expect(143, FIRST_OF_WORKERS, f"Stopped <*> Received {name} on <host>.<*>")
 
 
 def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(job, tmp_path):

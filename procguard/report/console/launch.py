@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Literal
 
 from procguard.exit_codes import DONE
+from procguard.process.stop_signals import signal_as_sent
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
@@ -97,7 +98,8 @@ class LaunchConsole:
         """Record that this node has received a stop signal."""
         if not self.is_stopped:
             self.is_stopped = True
-            self.closing_remarks.append(f"Received {signal_name(signal_number)} on {socket.gethostname()}")
+            name = signal_name(signal_as_sent(signal_number))
+            self.closing_remarks.append(f"Received {name} on {socket.gethostname()}")
 
     def excuse_termination(self) -> None:
         """Call this on a stop signal, which a scheduler may have sent to the workers a moment earlier."""

@@ -52,11 +52,13 @@ class NanRules:
     def found_finite(self, step: int) -> None:
         self._finite_step, self.accepted = step, None
 
-    def found_nan(self, step: int, *, has_saved_state: bool) -> GoBack | Continue | None:
+    def found_nan(self, step: int, *, has_saved_state: bool, is_sampled: bool) -> GoBack | Continue | None:
+        """With ``is_sampled``, the NaN is so widespread that an earlier attempt would have seen it too."""
         if self.accepted is not None:
             return None
         incident = Incident(self._finite_step, step)
-        if self.is_suspect(step):
+        is_new = is_sampled and self.is_suspect(step + 1)
+        if self.is_suspect(step) and not is_new:
             return self._accept(incident, "also when it was repeated, so the script or its data is the cause")
         if not has_saved_state:
             return self._accept(incident, "before the first snapshot")

@@ -64,7 +64,8 @@ class NanWatch:
         finding = self._scan.read_all()
         self._checked = step, finding.has_nan or not finding.has_new_infinity
         if finding.has_nan:
-            self._found_nan(first_nan or self._scan.sampled_nan() or step)
+            first_nan = first_nan or self._scan.sampled_nan()
+            self._found_nan(first_nan or step, is_sampled=first_nan is not None)
         elif not finding.has_new_infinity:
             if self.rules.accepted is not None:  # the script has repaired its weights
                 self._snapshots.console.withdraw(self._topic)
@@ -76,10 +77,11 @@ class NanWatch:
         if self.rules.accepted is not None:
             self._snapshots.console.update(self._topic, self._warning())
 
-    def _found_nan(self, step: int) -> None:
+    def _found_nan(self, step: int, *, is_sampled: bool) -> None:
         snapshots = self._snapshots
         has_saved_state = self._has_saved_state or snapshots.just_saved is not None
-        if (effect := self.rules.found_nan(step, has_saved_state=has_saved_state)) is None:
+        effect = self.rules.found_nan(step, has_saved_state=has_saved_state, is_sampled=is_sampled)
+        if effect is None:
             return
         with suppress(OSError):  # --stalled-restarts then limits the attempts
             snapshots.directory.storage.put(FILE, msgspec.json.encode(effect.incident))

@@ -14,6 +14,7 @@ from torch import nn
 
 from procguard.adapters.torch import Checkpointer
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.one_world.nan.rules import Continue, GoBack, Incident, NanRules
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
 from tests.harness.waiting import until
@@ -97,3 +98,11 @@ def test_training_continues_if_no_restart_is_allowed(tmp_path, launcher, caplog)
     train(tmp_path, {6: torch.nan})
     assert "at step 6, and the job cannot go back, because no restart is left" in caplog.text
     assert CheckpointDirectory(tmp_path).steps() == [12, 5]
+
+
+@pytest.mark.parametrize(
+    ("step", "is_sampled", "effect"), [(14, True, GoBack), (14, False, Continue), (15, True, Continue)]
+)
+def test_a_nan_that_the_first_attempt_would_have_seen_earlier_is_another_fault(step, is_sampled, effect):
+    rules = NanRules(10, Incident(10, 15))
+    assert type(rules.found_nan(step, has_saved_state=True, is_sampled=is_sampled)) is effect
