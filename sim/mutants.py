@@ -277,7 +277,7 @@ MUTANTS = (
     ),
     Mutant(
         "a node whose connection is lost gets a rank",
-        "lighthouse.rendezvous.run:Run.form",
+        "lighthouse.rendezvous.run:Run._choose_nodes",
         "Candidate(name, live[name].suspect,",
         "Candidate(name, False,",
         _rounds_of_cut_off,

@@ -54,7 +54,7 @@ class RunDirectory:
         content = {
             "run_id": record.run_id,
             "boot_id": proc.boot_id(),
-            "round": [*record.round[:3], [list(node) for node in record.round.nodes], *record.round[4:]],
+            "round": [*record.round[:3], [list(node) for node in record.round.nodes], *record.round[4:6]],
             "finished": sorted(record.finished),
         }
         try:

@@ -63,6 +63,7 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert "_get_iterator" in found.pop("internals/loaders.py")
     assert "_getframe" in found.pop("internals/local_variables.py")
     assert "_getframe" in found.pop("internals/frames.py")
+    assert "gc" in found.pop("internals/references.py")
     # These are Fabric's, which the tests of epoch loops use.
     assert found.pop("state/script/wrappers.py") <= {
         "_FabricModule",

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
+from procguard.adapters.torch.internals import EXTRA_STATE_SUFFIX
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.signatures import is_dense
@@ -263,7 +264,7 @@ def _can_overwrite(live: Any, node: TensorNode, path: KeyPath) -> bool:
     """A module's extra state is left to its ``set_extra_state``."""
     if not isinstance(live, torch.Tensor) or not is_dense(live) or live.is_inference() or 0 in live.stride():
         return False
-    is_extra = any(str(each).endswith("_extra_state") for each in path)
+    is_extra = any(str(each).endswith(EXTRA_STATE_SUFFIX) for each in path)
     return not is_extra and list(live.shape) == node.shape and live.dtype == _dtype(node.dtype)
 
 

@@ -37,6 +37,8 @@ T = TypeVar("T")
 STATEMENT_CACHE_SIZE = 256
 WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes in which ``torch.compile`` and ``checkpoint_wrapper`` hold the module that they wrap."""
+EXTRA_STATE_SUFFIX = "_extra_state"
+"""Ends the key under which a state dict holds the result of ``get_extra_state``."""
 COMPILED_MODULE = "torch._dynamo.eval_frame", "OptimizedModule"
 """The module and the name of the class that ``torch.compile`` returns."""
 _parsing = threading.RLock()

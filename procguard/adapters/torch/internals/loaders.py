@@ -37,12 +37,12 @@ def replace_fetchers(collate: Any, create: Callable[[Any, OpenFetcher], Any]) ->
         arguments = kind, dataset, is_batched, collate_fn, drop_last
         if collate_fn != collate:
             return _create_fetcher(*arguments)
-        return create(dataset, partial(_open_fetcher, *arguments))
+        return create(dataset, partial(open_plain_fetcher, *arguments))
 
     dataloader._DatasetKind.create_fetcher = staticmethod(create_fetcher)
 
 
-def _open_fetcher(*arguments: Any) -> tuple[Any, Callable[[Any], Any]]:
+def open_plain_fetcher(*arguments: Any) -> tuple[Any, Callable[[Any], Any]]:
     fetcher = _create_fetcher(*arguments)
     return fetcher.dataset_iter, fetcher.fetch
 
@@ -89,7 +89,7 @@ class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
         tracker.begin_pass()
         dataloader._BaseDataLoaderIter.__init__(self, loader)  # its subclass only adds the fetcher
         options = self._auto_collation, self._collate_fn, self._drop_last
-        open_fetcher = partial(_open_fetcher, self._dataset_kind, self._dataset, *options)
+        open_fetcher = partial(open_plain_fetcher, self._dataset_kind, self._dataset, *options)
         self._dataset_fetcher = tracker.stream_reader(self._dataset, open_fetcher)
 
     def _next_index(self) -> Any:
@@ -144,14 +144,14 @@ class _WorkerIterator(SeededIterator):
 
     def _next_index(self) -> Any:
         if self._tracker.must_seek:
-            turns = self._tracker.seek(self._ask_workers, self._tracker.draw(super()._next_index))
+            turns = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
         else:
             turns = self._tracker.skip(super()._next_index)
         for _ in range(turns % self._num_workers):
             next(self._worker_queue_idx_cycle)  # each batch goes to the worker that had it before
         return self._tracker.draw(super()._next_index)
 
-    def _ask_workers(self, requests: dict[int, Any]) -> dict[int, Any]:
+    def ask_workers(self, requests: dict[int, Any]) -> dict[int, Any]:
         for worker, request in requests.items():
             self._index_queues[worker].put((worker, request))
         replies = dict(self._get_data() for _ in requests)

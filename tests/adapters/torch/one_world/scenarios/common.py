@@ -66,6 +66,7 @@ class Fault:
 
     The default schedule spaces snapshots by time, so the steps get longer until one is due.
     ``FAULT=kill`` kills the rank. ``FAULT=node`` suspends it, for the test to remove its whole node.
+    ``FAULT=warm`` kills it once the standby is ready, and needs ``--log-dir logs``.
     """
 
     def __init__(self):
@@ -85,8 +86,14 @@ class Fault:
                 time.sleep(self._pause_s)
                 self._pause_s *= 2
             elif status.snapshot_step < completed:  # since then, all ranks have completed their copies
+                while self._kind == "warm" and "standby ready" not in launcher_events(Path()):
+                    time.sleep(0.1)
                 Path("fault.json").write_text(json.dumps([saved, status.snapshot_step]))
                 os.kill(os.getpid(), signal.SIGSTOP if self._kind == "node" else signal.SIGKILL)
+
+
+def launcher_events(directory):
+    return "".join(path.read_text() for path in directory.glob("logs/*/events.jsonl"))
 
 
 def write_result(module, **facts):
