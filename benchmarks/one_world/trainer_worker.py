@@ -23,17 +23,17 @@ class Control(TrainerCallback):  # type: ignore[misc]
     """Records when each step begins, and carries out the benchmark's orders for it."""
 
     def __init__(self) -> None:
-        self._paused_s, monotonic = 0.0, time.monotonic
-        # A pause must not count as training time, of which snapshots may take a share.
-        time.monotonic = lambda: monotonic() - self._paused_s
+        self._paused_s = 0.0
 
     def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         step, is_last_rank = state.global_step, args.process_index == args.world_size - 1
-        paused_at = time.perf_counter()
         if is_last_rank:
             with open("journal.jsonl", "a", encoding="utf-8") as file:
                 print(json.dumps([step, time.monotonic()]), file=file)
+        paused_at = time.perf_counter()
         while os.path.exists(f"pause-{step}"):
+            # A pause must not count as training time, of which snapshots may take a share.
+            time.monotonic = lambda: time.clock_gettime(time.CLOCK_MONOTONIC) - self._paused_s
             time.sleep(0.002)
         self._paused_s += time.perf_counter() - paused_at
         if is_last_rank and (fault := Path(f"fault-{step}")).exists():

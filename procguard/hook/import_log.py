@@ -26,7 +26,7 @@ SEEDED_KEY = "=random.seed"
 If a module is imported after that point and draws random numbers, it affects the script's results. The
 standby must not preload such a module.
 """
-PROCESS_STATE_MARKER, FINDER_MARKER = "=process", "=finder "
+PROCESS_STATE_MARKER, FINDER_MARKER, LINE_MARKER = "=process", "=finder ", "=line "
 PROCESS_STATE_CHANGE = "the script has replaced a standard stream or set its CPU affinity"
 FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""
@@ -65,6 +65,7 @@ class ImportLog:
 
     def _mark_changes(self) -> None:
         """Put a marker into the log where the script has changed something that imports depend on."""
+        self._names.setdefault(f"{LINE_MARKER}{_line_of_script()}", 0)
         if (state := _process_state()) != self._process_state and not _is_importing_package():
             self._process_state = state
             self._names.setdefault(PROCESS_STATE_MARKER, 0)
@@ -141,8 +142,12 @@ def _process_state() -> object:
 def _patches(positions: dict[str, int]) -> list[list[Any]]:
     """List the modules that hold another package's code, which is no older than either module."""
     found = [
-        (module, source, max(positions.get(module, 0), positions.get(source, 0)))
-        for module, source in foreign_code()
+        (
+            module,
+            source,
+            max(positions.get(module, 0), positions.get(source, 0), _position_of(line, positions)),
+        )
+        for module, source, line in foreign_code()
         if not is_user_code(module) and (file_of(module) or module in STANDARD_LIBRARY)
     ]
     for name, position in positions.items():
@@ -153,6 +158,27 @@ def _patches(positions: dict[str, int]) -> list[list[Any]]:
         for module, source, position in found
         if source == "__main__" or (file_of(source) and source.partition(".")[0] not in STANDARD_LIBRARY)
     ]
+
+
+def _position_of(line: int, positions: dict[str, int]) -> int:
+    """Return how many modules were imported before the script's top level reached ``line``."""
+    if not line:
+        return 0
+    later = (
+        position
+        for name, position in positions.items()
+        if name.startswith(LINE_MARKER) and int(name[len(LINE_MARKER) :]) >= line
+    )
+    return min(later, default=max(positions.values(), default=0))
+
+
+def _line_of_script() -> int:
+    frame: Any = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+            return int(frame.f_lineno or 0)
+        frame = frame.f_back
+    return 0
 
 
 def _is_importing_package() -> bool:

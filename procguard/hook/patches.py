@@ -13,10 +13,11 @@ HARMLESS_MODULES = ("sys", "warnings", "threading", "__main__", "__mp_main__")
 _class_module = vars(type)["__module__"].__get__
 
 
-def foreign_code() -> Iterator[tuple[str, str]]:
+def foreign_code() -> Iterator[tuple[str, str, int]]:
     """Yield the names of a module and of another package's module that has defined one of its globals.
 
     This includes what a module has imported itself. It runs none of the modules' code.
+    The number is the line at which the script defines that global, or 0.
     """
     for name, module in sys.modules.copy().items():
         if name in HARMLESS_MODULES or not issubclass(type(module), ModuleType):
@@ -26,7 +27,12 @@ def foreign_code() -> Iterator[tuple[str, str]]:
         package = name.partition(".")[0]
         for source in set(map(defining_module, values.values())):
             if source and source.partition(".")[0] != package:
-                yield name, source
+                yield name, source, _first_line_in_script(values) if source == "__main__" else 0
+
+
+def _first_line_in_script(values: dict[str, Any]) -> int:
+    own = (each for each in values.values() if defining_module(each) == "__main__")
+    return min(each.__code__.co_firstlineno if type(each) is FunctionType else 0 for each in own)
 
 
 def defining_module(value: Any) -> str:

@@ -63,6 +63,7 @@ def plan_for(directory, line):
         ("import patcher", False),
         ("import unsloth", False),
         ("base.function = lambda: 1", False),
+        ("import late\nbase.function = lambda: 1", True),
         ("class Finder:\n  def find_spec(*_): pass\nsys.meta_path.append(Finder())", False),
         ("sys.stderr = open('log', 'w')", False),
     ],

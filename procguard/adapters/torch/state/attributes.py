@@ -14,7 +14,7 @@ import torch
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import objects, rng
-from procguard.adapters.torch.state.graph import Node, ObjectGraph, is_defined_by_script, join
+from procguard.adapters.torch.state.graph import ITEMS_MAX, Node, ObjectGraph, is_defined_by_script, join
 from procguard.adapters.torch.state.object_values import (
     DECODING_ERRORS,
     REMOVED,
@@ -110,8 +110,8 @@ class Attributes:
         is_loader: bool = False,
     ) -> None:
         self._roots, self._is_cautious = roots, is_cautious
-        self._bare_datasets = {id(each) for each in map(roots().get, data) if isinstance(each, torch.Tensor)}
-        """A tensor that serves as a dataset is data wherever it appears, such as in a sampler."""
+        self._bare_datasets = {id(each) for each in map(roots().get, data) if _holds_samples(each)}
+        """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
         self.failure, self._working = "", set[str | None]()
         self.graph = ObjectGraph(
             roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
@@ -197,7 +197,11 @@ class Attributes:
                 return tensor_signature(value)
             return signature(value, self.graph, is_data=node.is_data or id(value) in self._bare_datasets)
         except TooLarge:
-            return _TOO_LARGE, id(value), partial_signature(value, self.graph)
+            is_short_list = (
+                id(value) in self._bare_datasets and type(value) is list and len(value) <= ITEMS_MAX
+            )
+            rows = list(map(id, value)) if is_short_list else None
+            return _TOO_LARGE, id(value), partial_signature(value, self.graph), rows
         except Exception:  # noqa: BLE001  # an unusual value must not end a healthy job
             return _TOO_LARGE, id(value)
 
@@ -211,6 +215,9 @@ class Attributes:
             saved: dict[str, Any] = dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
             for key, value in members.items():
                 if not selector(watch.node, value, key in watch.changed) or watch.node.ignores(value):
+                    continue
+                is_unchanged_dataset = id(value) in self._bare_datasets and key not in watch.changed
+                if is_unchanged_dataset and _is_too_large(watch.initial.get(key)):
                     continue
                 alias = None
                 if not watch.is_original(key, value):
@@ -402,6 +409,10 @@ def _differs(watch: _Watch, key: str, saved: Any) -> bool:
     if type(saved) in (int, float) and saved != watch.scalars.get(key):
         return True
     return key in watch.changed or tag_of(saved) == "rng"
+
+
+def _holds_samples(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) or type(value) in (list, tuple)
 
 
 def _is_mutable(value: Any) -> bool:

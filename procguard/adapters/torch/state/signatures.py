@@ -27,6 +27,8 @@ from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import local
 
 SMALL_NUMEL, SAMPLED_ITEMS = 256, 64
+KEPT_NUMEL = 2048
+"""Up to this size, keeping the bytes of a tensor is faster than a digest."""
 FLAT_ITEMS_MAX = 1 << 20
 """The longest container of scalars that is compared. The limits of ``graph`` apply to other containers."""
 VISITS_MAX = 100_000
@@ -70,6 +72,9 @@ def partial_signature(value: Any, graph: ObjectGraph) -> Any:
 
 
 def tensor_signature(tensor: torch.Tensor) -> Any:
+    if type(tensor) is torch.Tensor and tensor.is_cpu and tensor.numel() <= KEPT_NUMEL and is_dense(tensor):
+        with suppress(TypeError, RuntimeError):  # NumPy lacks some types
+            return tensor.shape, tensor.dtype, tensor.detach().clone().numpy().tobytes()
     if subclasses.is_wrapper(tensor):
         return [tensor_signature(each) for each in subclasses.plain_tensors(tensor)]
     return digests([tensor])[0] if is_dense(tensor) else Identity(tensor)

@@ -14,6 +14,7 @@ pytest.importorskip("torch")
 import numpy as np
 import torch
 
+from procguard.adapters.torch.state import signatures
 from procguard.adapters.torch.state.attributes import Attributes
 
 
@@ -83,3 +84,14 @@ def test_a_long_list_of_small_tensors_is_saved_only_once_it_has_changed():
     assert attributes.save()["members"] == {}
     owner.rows[150]["x"].data.add_(1)
     assert list(attributes.save()["members"]["owner"]) == ["rows"]
+
+
+def test_a_list_that_serves_as_a_dataset_is_not_read_in_each_snapshot(monkeypatch):
+    rows, read = [{"x": torch.full([3], number)} for number in range(2000)], []
+    attributes = Attributes(lambda: {"dataset": rows}, data=["dataset"], is_loader=True)
+    original = signatures.tensor_signature
+    monkeypatch.setattr(signatures, "tensor_signature", lambda each: read.append(each) or original(each))
+    assert not attributes.save()["members"] and len(read) <= signatures.SAMPLED_ITEMS
+    assert not attributes.capture(lambda *_: True, declared=True)["members"]
+    rows[-2:] = rows[-1], rows[-2]
+    assert attributes.save()["members"]
