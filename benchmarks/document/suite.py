@@ -38,7 +38,7 @@ SUITE = (
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
-    Benchmark("one_world", 18, tuple(f"--part {each}" for each in ONE_WORLD_PARTS)),
+    Benchmark("one_world", 25, tuple(f"--part {each}" for each in ONE_WORLD_PARTS)),
     Benchmark("resume_check", 0.4),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),

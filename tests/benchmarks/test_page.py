@@ -47,7 +47,8 @@ def test_the_page_template_has_a_placeholder_for_every_benchmark_in_the_suite() 
     ],
 )
 def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark: Benchmark) -> None:
-    command = import_module(f"benchmarks.{benchmark.name}").main
+    module = import_module(f"benchmarks.{benchmark.name}")
+    command = (import_module(f"{module.__name__}.__main__") if hasattr(module, "__path__") else module).main
     for flags in benchmark.flags:
         command.make_context(benchmark.name, flags.split())
 
