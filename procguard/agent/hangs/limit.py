@@ -83,7 +83,7 @@ class HangLimit:
         if now >= self._passed_at:
             self._retry_limit_s = 0.0
 
-    def begin_round(self, *, is_one_world: bool) -> None:
+    def begin_round(self, *, is_one_world: bool = False) -> None:
         self._is_starting, self.startup_limit_s = is_one_world, 0.0
         if self._last_timeout_s:
             self.adopt_startup_limit(max(LIMIT_S_MIN, self._last_timeout_s) + self._startup_s)

@@ -61,7 +61,7 @@ class SharedImports:
 
     @classmethod
     def of_job(
-        cls, command: Sequence[str], environment: Mapping[str, str], log_level: int
+        cls, command: Sequence[str], environment: Mapping[str, str], log_level: int = logging.WARNING
     ) -> SharedImports | None:
         """Return None unless the nodes of the job have a checkpoint directory and run a command.
 

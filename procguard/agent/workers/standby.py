@@ -98,7 +98,7 @@ class Standby:
 
     @contextmanager
     def starting(
-        self, starts: Sequence[WorkerStart], obstacle: str, *, is_trial: bool
+        self, starts: Sequence[WorkerStart], obstacle: str = "", *, is_trial: bool = False
     ) -> Iterator[Forker | None]:
         """Lock the standby while the workers start. Yield a function that forks a worker, or None.
 
@@ -145,7 +145,7 @@ class Standby:
             return None
         request = {"command": list(command), "environment": dict(environment), "is_trial": is_trial}
         try:
-            process = self._process.fork(request, fds)
+            process = self._process.fork_for(request, fds)
         except OSError as error:
             self._discard(f"the standby is unusable: {error}")
             self._log_cold_start(self._cold_start_reason)
@@ -203,7 +203,7 @@ class Standby:
                             for key, value in starts[0].environment.items()
                             if key not in HOOK_VARIABLES
                         }
-                        self._publish(self._plan.node_imports(variables, read))
+                        self._publish(self._plan.published_imports(variables, read))
 
     def _release(self) -> None:
         with self._lock:

@@ -102,13 +102,20 @@ class StandbyProcess:
             last = self._output.read().decode(errors="replace").strip().rpartition("\n")[2]
             raise ConnectionError(f"it exited{f' after printing {last!r}' if last else ''}") from None
 
-    def fork(self, request: Mapping[str, Any], fds: Sequence[int]) -> MainProcess:
+    def call(self, request: Mapping[str, Any], timeout_s: float, fds: Sequence[int] = ()) -> Any:
+        self._send(request, timeout_s, fds)
+        return self._receive()
+
+    def fork(self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]) -> MainProcess:
+        """Fork a worker that is not on trial."""
+        return self.fork_for({"command": command, "environment": environment, "is_trial": False}, fds)
+
+    def fork_for(self, request: Mapping[str, Any], fds: Sequence[int]) -> MainProcess:
         """Fork a worker, and let it start the script once the agent is monitoring the new process."""
         ours, theirs = socket.socketpair()
         with ours:
             with theirs:
-                self._send(request, FORK_TIMEOUT_S, [*fds, theirs.fileno()])
-                if problem := self._receive():
+                if problem := self.call(request, FORK_TIMEOUT_S, [*fds, theirs.fileno()]):
                     raise OSError(problem)
             ours.settimeout(FORK_TIMEOUT_S)
             process = MainProcess.reparented(channel.receive(ours))

@@ -83,7 +83,7 @@ def test_the_standby_notices_blocked_packages_stored_pids_and_files_that_imports
 def test_a_warm_node_still_publishes_all_modules_but_no_unread_variable(tmp_path):
     plan = plan_for(tmp_path, "os.environ.update(TOKEN='secret', CACHE='needed')")
     plan.add([{"modules": [], "own": [], "changes": [{}]}], [{}])
-    published = plan.node_imports({}, ["CACHE"])
+    published = plan.published_imports({}, ["CACHE"])
     assert [name for name, *_ in published.modules] == ["base", "late", "optional"]
     assert "needed" in repr(published)
     assert "secret" not in repr(published)
