@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from procguard.report.history import add_point
 from procguard.report.record import (
     DIVERGENCES_MAX,
     FEEDS_MAX,
@@ -143,6 +144,7 @@ def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if steps <= 0:
         return
     record.step = event.step
+    add_point(record.history, at, event.step)
     if pause is not None and pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
         pause.steps += steps
         return
@@ -280,7 +282,9 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         _redate_lost_nodes(record, pause, event.step, at)
     elif event.step < before:
         _roll_back(record, pause, before, before - event.step)
+        add_point(record.history, at, before)
     record.step = event.step
+    add_point(record.history, at, event.step)
 
 
 def _roll_back(record: LaunchRecord, pause: Pause, reached: int, steps: int) -> None:

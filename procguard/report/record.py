@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from procguard.report.facts import Facts
 from procguard.wire.feed_messages import EventCause
 from procguard.wire.messages import Text, UInt63
 
@@ -14,6 +15,7 @@ VERSION = 1
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
 DIVERGENCES_MAX = 100
+DELIVERED_MAX = 4 * INCIDENTS_MAX
 _BOUNDED, _FEW = Meta(max_length=4 * HOSTS_MAX), Meta(max_length=2 * INCIDENTS_MAX)
 """Writers keep the limits above. Readers reject a record far beyond them, which could take minutes."""
 Hosts = Annotated[tuple[Text, ...], _BOUNDED]
@@ -179,6 +181,11 @@ class LaunchRecord(Struct):
 
     warnings: Annotated[dict[Text, Text], _BOUNDED] = {}
     """Problems other than incidents, by topic, such as failing snapshots or a resume that differs."""
+    facts: Facts = Facts()
+    history: Annotated[list[tuple[Time, UInt63]], _BOUNDED] = []
+    """The step over time, as the corners of a line. It is level during a pause and falls at a rollback."""
+    delivered: Annotated[list[str], _BOUNDED] = []
+    """The keys of the notifications that the webhook has received, oldest first."""
 
     @property
     def all_incidents(self) -> list[Incident]:

@@ -15,16 +15,19 @@ from contextlib import closing
 from copy import deepcopy
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
+
+from msgspec.structs import replace
 
 from procguard.admin.query import RECONNECT_AFTER_S, Observer
 from procguard.errors import UsageError
 from procguard.report import store
 from procguard.report.accounting import closed
+from procguard.report.facts import Facts
 from procguard.report.journal import Journal, described
 from procguard.report.page import render_page
-from procguard.report.record import Incident, LaunchRecord, Outcome, goodput
+from procguard.report.record import DELIVERED_MAX, Incident, LaunchRecord, Outcome, goodput
 from procguard.report.totals import build_report
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -63,7 +66,7 @@ class Summary(NamedTuple):
 
 
 class Recorder:
-    """Only ``finish`` and ``close`` block.
+    """Thread-safe. Only ``finish``, ``close`` and a later ``mark_delivered`` block.
 
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.
@@ -77,6 +80,10 @@ class Recorder:
         self._journal, self._lock = Journal(self._token), threading.Lock()
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
         self._warnings: dict[str, str] = {}
+        self._facts: dict[str, Any] = {}
+        self._delivered: list[str] = []
+        self._closed: LaunchRecord | None = None
+        self._is_writing = False
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
@@ -165,6 +172,45 @@ class Recorder:
         with self._lock:
             self._warnings = self._warnings | {topic: text}
 
+    def set_facts(self, **fields: Any) -> None:
+        """Set fields of ``Facts``. After a takeover, the other fields keep their stored values."""
+        Facts(**fields)  # an unknown field must raise in the caller's thread
+        with self._lock:
+            self._facts |= fields
+
+    @property
+    def facts(self) -> Facts:
+        with self._lock:
+            return replace(self._journal.record.facts, **self._facts)
+
+    def mark_delivered(self, key: str) -> None:
+        """Record that the webhook has received a notification, so that no later writer repeats it."""
+        with self._lock:
+            self._add_delivered([key])
+        if self._summary is not None and self._is_writing and self._final is not None:
+            start_thread("procguard-report", self._amend_final).join(FINISH_TIMEOUT_S)
+
+    def _add_delivered(self, keys: Sequence[str]) -> None:
+        self._delivered = [*dict.fromkeys([*self._delivered, *keys])][-DELIVERED_MAX:]
+
+    @property
+    def is_writer(self) -> bool:
+        """Whether this node is the writer, and has tried to read what its predecessor stored."""
+        return self._is_writing
+
+    def current(self) -> LaunchRecord:
+        """Return a copy of the record. After ``finish``, this is the final one, from which the summary is."""
+        with self._lock:
+            if self._closed is not None:
+                return replace(deepcopy(self._closed), delivered=[*self._delivered])
+            record = deepcopy(self._journal.record)
+            record.launched_at = record.launched_at or min(self._began_at, record.began_at or self._began_at)
+            warnings = record.warnings | self._warnings
+            record.warnings = {topic: text for topic, text in warnings.items() if text}
+            record.facts, record.delivered = replace(record.facts, **self._facts), [*self._delivered]
+        record.updated_at = self._now()
+        return record
+
     @property
     def previous_step(self) -> int | None:
         """The step at which the previous launch was interrupted, once that has been read."""
@@ -192,10 +238,8 @@ class Recorder:
             if self._writer.is_alive():
                 self._warn(f"no response within {FINISH_TIMEOUT_S:g} s")
             final = self._final
-            with self._lock:
-                record = closed(
-                    final or self._journal.record, outcome, final.updated_at if final else self._now()
-                )
+            record = final or self.current()
+            self._closed = record = closed(record, outcome, record.updated_at)
             duration_s = record.updated_at - (record.launched_at or self._began_at)
             ratio = goodput(record.productive_s, record.observed_s)
             previous, first = self._previous_step, record.first_step
@@ -266,20 +310,33 @@ class Recorder:
             cursor = journal.cursor
             writes = self._is_appointed or self._is_writer()
             # A successor needs the step time to account for the steps after the last write.
-            state = (directory, writes, journal), cursor, journal.record.timed_steps > 0
+            state = (directory, writes, journal), cursor, journal.record.timed_steps > 0, self._delivered
             if directory and cursor[0] and (is_last or state != written or time.monotonic() >= due_at):
                 if written is None or written[0] != state[0]:
                     self._name = ""
                 written, due_at = state, time.monotonic() + WRITE_S
                 try:
-                    self._store(directory, writes, is_last)
+                    writes = self._store(directory, writes, is_last)
                 except (OSError, ValueError, UsageError) as error:
                     self._warn(getattr(error, "strerror", "") or str(error))
+                self._is_writing = writes
+            elif not (directory and cursor[0]):
+                self._is_writing = writes
 
-    def _store(self, directory: str, writes: bool, is_last: bool) -> None:
+    def _amend_final(self) -> None:
+        assert self._final is not None
+        self._serial += 1
+        record = replace(self._final, serial=self._serial, delivered=self._delivered)
+        try:
+            store.write_launch(storage_at(locate(self._directory()), store.RETRY_S), self._name, record)
+        except (OSError, ValueError, UsageError) as error:
+            self._warn(getattr(error, "strerror", "") or str(error))
+
+    def _store(self, directory: str, writes: bool, is_last: bool) -> bool:
+        """Return whether this node is the writer, which the stored record can overrule."""
         location = locate(directory)
         if is_last and self._serial and isinstance(location, Path) and not location.is_dir():
-            return  # the script has removed its checkpoints
+            return writes  # the script has removed its checkpoints
         storage = storage_at(location, store.RETRY_S)
         if is_last and self._follower and not (writes or self._is_answered) and self._outcome == "finished":
             # The lighthouse is gone, and its host may have been lost too late for a takeover.
@@ -287,21 +344,15 @@ class Recorder:
         elif not self._name:
             self._find_launch(storage)
         if not self._name:
-            return
+            return writes
         if writes and not self._follower and time.monotonic() - self._written_at > 2 * WRITE_S:
             # While this node was frozen, another writer may have recorded the end of the launch.
             stored = store.read_launch(storage, self._name)
             writes = stored is None or stored.outcome is None or stored.serial <= self._serial
         page = store.page_name(storage) if is_last else ""
         if writes:
-            with self._lock:
-                own = self._journal.record
-                own.launched_at = own.launched_at or min(self._began_at, own.began_at or self._began_at)
-                own.warnings = {
-                    topic: text for topic, text in (own.warnings | self._warnings).items() if text
-                }
-                record = deepcopy(own)
-            record.serial, record.updated_at, record.outcome = self._serial + 1, self._now(), self._outcome
+            record = self.current()
+            record.serial, record.outcome = self._serial + 1, self._outcome
             store.write_launch(storage, self._name, record)
             self._serial, self._written_at = self._serial + 1, time.monotonic()
             if self._serial == 1:
@@ -318,6 +369,7 @@ class Recorder:
             self._page = str(location / page)
         if is_last and not writes and self._awaits_writer:
             self._final = self._await_final_record(storage)
+        return writes
 
     def _await_final_record(self, storage: Storage) -> LaunchRecord | None:
         deadline = time.monotonic() + WRITER_WAIT_S
@@ -339,6 +391,9 @@ class Recorder:
         outcome = stored.outcome
         with self._lock:
             is_own = self._journal.merge(stored)
+            if is_own:
+                self._journal.record.facts = stored.facts
+                self._add_delivered(stored.delivered)
             has_trained = self._journal.record.first_commit_at is not None
         previous: LaunchRecord | None = stored
         if is_own or stored.updated_at >= self._began_at:  # the writer's node may have started sooner
