@@ -26,14 +26,17 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and
 # Where this is set, each of the hundreds of processes that the tests start compiles all our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo test check bench chaos screenshots lint format clean
+.PHONY: demo help test check bench chaos screenshots lint format clean
 .NOTPARALLEL: # the tests measure nothing, but their summary should be the last thing said
 
-demo: $(READY)
+demo: $(READY) ## Train four replicas, kill one, and watch the job recover
 	$(BIN)/procguard demo
 
-# The core and the PyTorch adapter, without their slow tests. tests/parts.py selects them.
-test: $(COMPILED)
+help: ## List the targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-20s %s\n", $$1, $$2 }' Makefile
+
+# tests/parts.py selects the tests of each part.
+test: $(COMPILED) ## Test the core and the PyTorch adapter, without their slow tests
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=core
 
 .PHONY: test-all test-rest test-integrations test-environments test-without-torch test-fast test-oldest
@@ -41,24 +44,23 @@ test: $(COMPILED)
 
 # Adds the slow tests, the frameworks, torchft, the browser, Slurm and promtool, and fails if one is missing.
 # It also runs a few of the chaos tests, and other ones for each commit.
-test-all: $(ALL_COMPILED)
+test-all: $(ALL_COMPILED) ## Also run the slow tests, the integrations and a chaos sample (needs root)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=all --chaos-sample=$(CHAOS_SAMPLE)
 
-# Only what test-all adds to test.
-test-rest: $(ALL_COMPILED)
+test-rest: $(ALL_COMPILED) ## Run only what test-all adds to test
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest --chaos-sample=$(CHAOS_SAMPLE)
 
-test-integrations: $(ALL_COMPILED)
+test-integrations: $(ALL_COMPILED) ## Test the frameworks, torchft, the dashboard and Slurm (needs root)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
 
 # The built wheel, in temporary environments. The first run downloads about 3 GB for the oldest PyTorch.
-test-environments: $(READY)
+test-environments: $(READY) ## Test the built wheel on the oldest and the newest Python
 	$(PYTHON) -m tests.environments
 	$(BIN)/python -m tests.environments.transformers_versions
 
 # PyTorch's private API, on each supported minor release. Downloads about 3 GB for each, and keeps none.
 .PHONY: test-torch-versions
-test-torch-versions:
+test-torch-versions: ## Test PyTorch's private API on each supported release
 	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
 		$(PYTHON) -m venv "$$directory"; "$$directory/bin/python" $(PIP_INSTALL) uv; \
 		for version in $(TORCH_VERSIONS); do \
@@ -68,7 +70,7 @@ test-torch-versions:
 		done
 
 # Installs the package as a user would, and runs it outside the clone.
-test-without-torch:
+test-without-torch: ## Run the demo from an installation without PyTorch
 	@$(CHECK_PYTHON)
 	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
 		$(PYTHON) -m venv "$$directory"; \
@@ -78,7 +80,7 @@ test-without-torch:
 		bin/procguard demo
 
 # The state machines, wire format, configuration, and architecture rules. Needs no PyTorch, browser, or Slurm.
-test-fast: $(READY)
+test-fast: $(READY) ## Test only the state machines, the protocol and the configuration
 	$(BIN)/python -m pytest -q $(PARALLEL) \
 		tests/test_architecture.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
 		tests/*/test_core*.py tests/*/*/test_core*.py tests/*/*/test_session*.py tests/*/*/test_rules*.py \
@@ -88,7 +90,7 @@ test-fast: $(READY)
 
 # The tests that exercise third-party packages, with each package at its declared lower bound.
 # torchft needs a newer PyTorch, so .ci/run tests its lower bound instead.
-test-oldest: $(OLDEST)/.ready
+test-oldest: $(OLDEST)/.ready ## Test with each dependency at its lower bound
 	PATH="$(abspath $(OLDEST))/bin:$$PATH" python -m pytest -q $(PARALLEL) \
 		tests/wire tests/transport tests/config tests/cli tests/demo/test_view.py tests/demo/test_train_digits.py \
 		tests/web/routes tests/web/test_metrics.py tests/web/test_api_*.py tests/lighthouse/test_page_process.py \
@@ -105,21 +107,21 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 		--build-constraint $(OLDEST)/pins.txt --editable '.[lightning,transformers,test]'
 	touch $@
 
-check: lint test
+check: lint test ## Run lint and test, before you submit a change
 
 # About two hours, on an idle machine. ONLY=quorum runs one benchmark.
-bench: $(PEERS)/.ready
+bench: $(PEERS)/.ready ## Run the benchmarks (needs an idle machine)
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
 # torchft's tests run alone, because their lighthouse waits only 0.1 s for a replica.
-chaos: $(INTEGRATIONS_READY)
+chaos: $(INTEGRATIONS_READY) ## Run the long fault injection, soak and fuzz tests
 	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) --ignore tests/test_torchft_own.py
 	$(BIN)/python -m pytest -q -m chaos tests/test_torchft_own.py
 	$(BIN)/python -m benchmarks.soak
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live
 
-nemesis: $(INTEGRATIONS_READY)
+nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs root)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
 	$(BIN)/python -m nemesis --nodes
@@ -128,13 +130,13 @@ nemesis: $(INTEGRATIONS_READY)
 	$(BIN)/python -m nemesis --one-world
 
 # The environments, and then a 20-minute sample of chaos and nemesis. SEED=n repeats one.
-release-check: $(INTEGRATIONS_READY)
+release-check: $(INTEGRATIONS_READY) ## Run test-environments and a sample of chaos and nemesis (needs root)
 	CI=true $(MAKE) test-environments
 	$(BIN)/python -m tests.release_check $(SEED:%=--seed=%) $(MINUTES:%=--minutes=%) $(PARALLEL)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
 .PHONY: test-cuda
-test-cuda: $(CUDA)/.ready
+test-cuda: $(CUDA)/.ready ## Test the CUDA paths on an emulator
 	$(CUDA)/bin/python -m tests.cuda -q $(PARALLEL)
 	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
@@ -152,15 +154,15 @@ $(CUDA)/.ready: pyproject.toml $(CUDA)/.torch-ready
 
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
 .PHONY: test-gpu
-test-gpu: $(TORCH_READY) $(READY)
+test-gpu: $(TORCH_READY) $(READY) ## Test the process groups on three real GPUs
 	$(BIN)/python -m pytest -q tests/adapters/torch/test_contract.py
 
 # The pictures in docs/img, of real processes: two minutes. Needs chromium and pngquant.
-screenshots: $(READY)
+screenshots: $(READY) ## Regenerate the pictures in docs/img
 	$(BIN)/python -m tests.web.screenshots
 
 .PHONY: docs
-docs: $(VENV)/.docs-ready
+docs: $(VENV)/.docs-ready ## Build the manual in build/docs
 	$(BIN)/python -m sphinx --quiet --fresh-env --fail-on-warning docs build/docs
 	@echo 'Open build/docs/index.html'
 
@@ -170,17 +172,17 @@ $(VENV)/.docs-ready: pyproject.toml
 	$(BIN)/python $(PIP_INSTALL) --editable '.[docs]'
 	touch $@
 
-lint: $(READY)
+lint: $(READY) ## Check formatting, lint rules, imports and types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
-format: $(READY)
+format: $(READY) ## Apply the automatic fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-clean:
+clean: ## Remove the virtual environments, builds and caches
 	rm -rf $(VENV) $(PEERS) $(OLDEST) $(CUDA) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 

@@ -1,4 +1,4 @@
-"""ProcGuard keeps distributed training alive.
+"""ProcGuard keeps distributed PyTorch training running through crashes, hangs, preemptions and lost nodes.
 
 Importing this package loads no submodules or third-party packages, because every import adds startup time and
 memory to each trainer's monitor process and to ``--help``. ``__getattr__`` loads the exports on first use.
@@ -13,8 +13,10 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from typing import Any
 
+    from procguard.adapters.torch import Checkpointer as Checkpointer
     from procguard.guard.guard import ProcGuard
 
+# Without Checkpointer, because ``from procguard import *`` must work without PyTorch.
 __all__ = ["ProcGuard"]
 
 
@@ -37,6 +39,10 @@ def __getattr__(name: str) -> Any:
         from importlib.metadata import version
 
         return version("procguard")
+    if name == "Checkpointer":
+        from procguard.adapters.torch import Checkpointer
+
+        return Checkpointer
     if name == "ProcGuard":
         from procguard.guard.guard import ProcGuard
 

@@ -177,5 +177,5 @@ def _check_dependencies() -> None:
     missing = [name for module, name in REQUIRED_PACKAGES.items() if find_spec(module) is None]
     if missing:
         raise UsageError(
-            f"procguard demo needs {' and '.join(missing)}; install: python -m pip install 'procguard[demo]'"
+            f"procguard demo needs {' and '.join(missing)}; run pip install '.[demo]' in ProcGuard's clone"
         )

@@ -57,8 +57,8 @@ def checked(
             problems = [Problem(str(file), "communication.adapter_type", str(error))]
         if config.web.enabled and (missing := [name for name in WEB_MODULES if find_spec(name) is None]):
             text = (
-                f"web.enabled = true requires {missing[0]}; run pip install 'procguard[web]', or set it to "
-                "false"
+                f"web.enabled = true requires {missing[0]}; run pip install '.[web]' in ProcGuard's clone, "
+                "or set it to false"
             )
             problems.append(Problem(str(file), "web.enabled", text))
         if config.web.enabled and config.web.certfile:

@@ -393,7 +393,7 @@ class ProcGuard:
         except ImportError as error:
             raise ConfigError(
                 f"the web server (web.enabled, --web) requires {error.name}; run pip install "
-                "'procguard[web]', or disable it"
+                "'.[web]' in ProcGuard's clone, or disable it"
             ) from None
         config, launchers = self._get_config(), self.remote_workers.launchers
         directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set

@@ -18,7 +18,7 @@ import msgspec
 
 from procguard.errors import UsageError
 from procguard.selftest.job import Job, JobFailed
-from procguard.selftest.records import PLAIN, REPLICAS, WORLD, Machine, Plan
+from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Machine, Plan
 from procguard.selftest.results import Row
 from procguard.selftest.scenario import run_scenario
 from procguard.selftest.storage import check_storage
@@ -57,14 +57,13 @@ def selftest(
     """Test training and recovery on this machine's GPUs, or else on its CPUs.
 
     Trains a small transformer as one world and as two replicas, while it kills, freezes and preempts their
-    workers. Compares the weights, the step time and the memory with plain PyTorch.
+    workers. Compares the weights, the step time and the memory with plain PyTorch. If Transformers or
+    Lightning is installed, it also kills and preempts a job with --auto-prepare.
 
     CUDA_VISIBLE_DEVICES selects the GPUs. Exits with code 1 if a check fails.
     """
     if find_spec("torch") is None:
-        raise UsageError(
-            "procguard selftest needs PyTorch; install: python -m pip install 'procguard[torch]'"
-        )
+        raise UsageError("procguard selftest needs PyTorch; run pip install '.[torch]' in ProcGuard's clone")
     if checkpoint_dir == "":
         raise UsageError("--checkpoint-dir is empty; pass a directory, or omit the option")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up on SIGTERM as on Ctrl-C
@@ -82,7 +81,7 @@ def selftest(
     with TemporaryDirectory(prefix="procguard-selftest-", ignore_cleanup_errors=True) as directory:
         jobs = {
             name: Job(Path(directory, str(number)), began_at + timeout - CLEANUP_S)
-            for number, name in enumerate((MACHINE, PLAIN, WORLD, REPLICAS))
+            for number, name in enumerate((MACHINE, PLAIN, WORLD, REPLICAS, AUTO))
         }
         show("Looking for GPUs")
         try:
@@ -119,6 +118,8 @@ def _train(
     summary = (
         f"{machine.workers} workers on {devices}, {'NCCL' if len(gpus) > 1 else 'Gloo'}, compiler: {backend}"
     )
+    if machine.framework:
+        summary += f", {machine.framework} {machine.versions[machine.framework]}"
     show(f"Using {summary}")
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(gpus)))))
     plan = Plan(PLAIN, machine, visible, backend)

@@ -12,6 +12,7 @@ import msgspec
 from procguard.demo.processes import kill_tagged, tagged_environment
 from procguard.errors import ProcGuardError
 from procguard.selftest.records import (
+    AUTO,
     JOURNAL_FILE,
     MACHINE_FILE,
     PLAIN,
@@ -57,8 +58,8 @@ class Job:
     def training(self, plan: Plan) -> Iterator[None]:
         """Start or resume the job, and kill what remains of it at the end of the block."""
         (self._directory / PLAN_FILE).write_bytes(msgspec.json.encode(plan))
-        workers = plan.machine.workers
-        environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) > 1 else ""}
+        workers = plan.workers
+        environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) >= workers else ""}
         if workers > 2:
             environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
         launcher = ["procguard.agent", "--checkpoint-dir=checkpoints"]
@@ -67,6 +68,8 @@ class Job:
             launcher = ["torch.distributed.run"]
         elif plan.mode == REPLICAS:
             options = ["--replicas=2", f"--nproc-per-node={workers // 2}"]
+        elif plan.mode == AUTO:
+            options.append("--auto-prepare")
         elif plan.timed_from is None:
             options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")
         with self._running([*launcher, *options, "--module", TRAINER], environment):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-PLAIN, WORLD, REPLICAS = "plain PyTorch", "one world", "two replicas"
+PLAIN, WORLD, REPLICAS, AUTO = "plain PyTorch", "one world", "two replicas", "auto-prepare"
 PLAN_FILE, JOURNAL_FILE, MACHINE_FILE = "plan.json", "journal.jsonl", "machine.json"
 
 
 class Machine(Struct):
     versions: dict[str, str | None]
     gpus: list[str]
+    framework: str | None = None
+    """The package with which ``--auto-prepare`` is tested."""
 
     @property
     def workers(self) -> int:
@@ -25,6 +27,11 @@ class Plan(Struct):
     compile_backend: str
     timed_from: int | None = None
     """The step at which the measurements begin. If None, the job trains slowly until it is stopped."""
+
+    @property
+    def workers(self) -> int:
+        """The frameworks do not let two workers share a GPU."""
+        return 1 if self.mode == AUTO and len(self.machine.gpus) == 1 else self.machine.workers
 
 
 class Commit(Struct):

@@ -1,7 +1,7 @@
 """The order of the self-test's jobs and faults.
 
 Each mode first trains through the faults, the last of which is a preemption. Plain PyTorch then trains past
-the step that either mode has reached. Finally, both modes resume, and time the same steps as plain PyTorch.
+the step that any mode has reached. Finally, the modes resume, and time the same steps as plain PyTorch.
 """
 
 from __future__ import annotations
@@ -16,15 +16,22 @@ from msgspec.structs import replace
 
 from procguard.exit_codes import STOPPED
 from procguard.selftest.job import Job, JobFailed
-from procguard.selftest.records import PLAIN, REPLICAS, WORLD, Commit, Plan
+from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Plan
 from procguard.selftest.results import FREEZE, KILL, KILL_ALL, PREEMPTION, Fault, Row, judge_cost, judge_fault
 
 STEPS_BETWEEN_FAULTS = 5
 CHECKS = ("eager", "compiled", KILL, FREEZE, KILL_ALL, PREEMPTION)
+AUTO_CHECKS = (KILL, PREEMPTION)
+"""One world covers the other faults, and a framework's step time is not comparable with a plain loop's."""
+NO_FRAMEWORK = "no supported framework; run pip install '.[transformers]' in ProcGuard's clone"
 
 
 def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None]) -> Iterator[Row]:
-    trials = [_Trial(mode, jobs[mode], plan.machine.workers, show) for mode in (WORLD, REPLICAS)]
+    modes = [mode for mode in (WORLD, REPLICAS, AUTO) if mode in jobs]
+    if AUTO in modes and not plan.machine.framework:
+        modes.remove(AUTO)
+        yield Row(AUTO, "start", "skipped", NO_FRAMEWORK)
+    trials = [_Trial(mode, jobs[mode], replace(plan, mode=mode).workers, show) for mode in modes]
     for trial in trials:
         trial.inject_faults(plan)
     plan = replace(plan, timed_from=max(job.last_step() for job in jobs.values()) + STEPS_BETWEEN_FAULTS)
@@ -49,6 +56,7 @@ class _Trial:
 
     def __init__(self, mode: str, job: Job, workers: int, show: Callable[[str], None]) -> None:
         self._mode, self._job, self._workers, self._show = mode, job, workers, show
+        self._checks = AUTO_CHECKS if mode == AUTO else CHECKS
         self._faults: list[Fault] = []
         self._error: Row | None = None
         self._check, self._stopped_at = "", 0.0
@@ -59,6 +67,8 @@ class _Trial:
         with self._training(plan):
             self._await_all_workers(STEPS_BETWEEN_FAULTS)
             for name, inject in ((KILL, self._kill), (FREEZE, self._freeze), (KILL_ALL, self._kill_all)):
+                if name not in self._checks:
+                    continue
                 self._begin(name)
                 self._faults.append(fault := Fault(name, len(job.commits)))
                 inject()
@@ -81,6 +91,8 @@ class _Trial:
         with self._training(plan):
             self._await_all_workers(plan.timed_from)
             preemption.end = len(job.commits)
+            if self._mode == AUTO:
+                return
             for phase in ("eager",) if plan.compile_backend == "none" else ("eager", "compiled"):
                 self._begin(phase)
                 job.wait(lambda: any(each.phase == self._check for each in job.commits))
@@ -88,8 +100,9 @@ class _Trial:
 
     def rows(self, reference: list[Commit]) -> list[Row]:
         mode, commits = self._mode, self._job.commits
-        rows = [Row(mode, check, "skipped", "not measured") for check in CHECKS]
-        rows += [judge_cost(mode, phase, commits, reference) for phase in ("eager", "compiled")]
+        rows = [Row(mode, check, "skipped", "not measured") for check in self._checks]
+        if mode != AUTO:
+            rows += [judge_cost(mode, phase, commits, reference) for phase in ("eager", "compiled")]
         rows += [judge_fault(mode, fault, commits, reference) for fault in self._faults if fault.end]
         rows += [self._error] if self._error else []
         return list({row.check: row for row in rows}.values())  # the last row of each check

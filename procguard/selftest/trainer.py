@@ -7,6 +7,7 @@ import platform
 import resource
 import sys
 import time
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import procguard
 from procguard.adapters.torch import Checkpointer, ProcessGroupGloo, job_rank, prepare
+from procguard.selftest.frameworks import find_framework, train_with
 from procguard.selftest.records import (
+    AUTO,
     JOURNAL_FILE,
     MACHINE_FILE,
     PLAN_FILE,
@@ -101,7 +104,7 @@ def _train_replica(plan: Plan, workload: Workload) -> None:
         workload.model,
         workload.optimizer,
         DataLoader(TensorDataset(workload.tokens), workload.batch_size),
-        global_batch_size=plan.machine.workers * workload.batch_size,
+        global_batch_size=workload.global_batch_size,
         min_replica_size=1 if plan.timed_from is None else 2,
         pg=ProcessGroupGloo() if len(plan.machine.gpus) == 1 else None,
     )
@@ -116,6 +119,17 @@ def _train_replica(plan: Plan, workload: Workload) -> None:
     manager.shutdown()
 
 
+def _train_framework(plan: Plan, workload: Workload) -> None:
+    assert plan.machine.framework is not None
+    phases = Phases(plan, workload, workload.model)
+
+    def committed(step: int) -> None:
+        if plan.timed_from is None or step <= plan.timed_from:  # later steps have no reference
+            phases.committed(step)
+
+    train_with(plan.machine.framework, workload, committed)
+
+
 def _describe() -> Machine:
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     versions = {
@@ -126,7 +140,9 @@ def _describe() -> Machine:
         "cuda": torch.version.cuda,
         "nccl": ".".join(map(str, torch.cuda.nccl.version())) if count and dist.is_nccl_available() else None,
     }
-    return Machine(versions, [torch.cuda.get_device_name(index) for index in range(count)])
+    if framework := find_framework():
+        versions[framework] = version(framework)
+    return Machine(versions, [torch.cuda.get_device_name(index) for index in range(count)], framework)
 
 
 def main() -> None:
@@ -140,7 +156,7 @@ def main() -> None:
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % gpus)
         torch.cuda.set_device(device)
         torch.set_float32_matmul_precision("highest")  # some containers default to TF32
-    train = _train_replica if plan.mode == REPLICAS else _train_world
+    train = {REPLICAS: _train_replica, AUTO: _train_framework}.get(plan.mode, _train_world)
     train(plan, Workload(device, plan.machine.workers))
 
 

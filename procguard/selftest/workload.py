@@ -29,8 +29,9 @@ class Transformer(nn.Module):  # type: ignore[misc]
 class Workload:
     def __init__(self, device: torch.device, workers: int) -> None:
         width, length, self.batch_size = SIZES[device.type]
+        self.global_batch_size = workers * self.batch_size
         torch.manual_seed(0)
-        self.tokens = torch.randint(VOCABULARY, (STEPS_PER_EPOCH * workers * self.batch_size, length))
+        self.tokens = torch.randint(VOCABULARY, (STEPS_PER_EPOCH * self.global_batch_size, length))
         self.device, self.model = device, Transformer(width).to(device)
         # With the default eps, AdamW turns the rounding errors of a zero gradient into full-size updates.
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, eps=1e-3)

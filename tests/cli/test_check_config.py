@@ -72,7 +72,7 @@ def test_enabling_the_web_dashboard_without_its_dependencies_is_an_error(
     monkeypatch.setattr(config_file, "WEB_MODULES", ("no_such_module",))
     found = check(path)
     assert found.exit_code == 2
-    assert "web.enabled = true requires no_such_module; run pip install 'procguard[web]'" in found.stderr
+    assert "web.enabled = true requires no_such_module; run pip install '.[web]'" in found.stderr
     assert check(path, "--elsewhere").exit_code == 0
 
 

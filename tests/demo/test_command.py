@@ -126,7 +126,7 @@ def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pyt
     answer = CliRunner().invoke(main, ["demo"])
     assert answer.exit_code == 2
     assert answer.output == (
-        "Error: procguard demo needs scikit-learn; install: python -m pip install 'procguard[demo]'\n"
+        "Error: procguard demo needs scikit-learn; run pip install '.[demo]' in ProcGuard's clone\n"
     )
 
 

@@ -73,7 +73,7 @@ def test_enabling_the_web_server_without_its_dependencies_exits_with_2_and_an_in
         file.write("web: {enabled: true, port: 0}\n")
     monkeypatch.setitem(sys.modules, "procguard.web.guard_server", None)
     assert guard.run() == 2
-    assert "pip install 'procguard[web]'" in (tmp_path / "guard.log").read_text()
+    assert "pip install '.[web]'" in (tmp_path / "guard.log").read_text()
 
 
 def test_guard_exits_with_1_if_its_web_server_port_is_in_use(tmp_path: Path) -> None:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import time
 
 import pytest
 
 from procguard.demo.processes import tagged_processes
-from procguard.selftest import storage
-from procguard.selftest.records import REPLICAS, WORLD, Commit
+from procguard.selftest import job, storage
+from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Machine, Plan
 from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
+from procguard.selftest.scenario import run_scenario
 from procguard.snapshots.storage.local import LocalStorage
 from tests.harness.waiting import until
 from tests.selftest.running import command, selftest
@@ -80,9 +82,52 @@ def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):
 @pytest.mark.long
 def test_all_checks_pass(tmp_path):
     torch = pytest.importorskip("torch")
+    pytest.importorskip("transformers")
     code, report = selftest(tmp_path, f"--checkpoint-dir={tmp_path}")
     assert (code, report["versions"]["torch"]) == (0, torch.__version__)
-    assert [each["status"] for each in report["checks"]] == ["ok"] * 15
+    assert [each["status"] for each in report["checks"]] == ["ok"] * 17
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("framework", "trainer", "status"),
+    [
+        ("transformers", job.TRAINER, "ok"),
+        ("lightning", job.TRAINER, "ok"),
+        ("pytorch_lightning", job.TRAINER, "ok"),
+        ("lightning", "tests.selftest.faulty_trainer", "failed"),
+    ],
+)
+def test_auto_prepare_is_compared_with_plain_pytorch(framework, trainer, status, tmp_path, monkeypatch):
+    pytest.importorskip(framework)
+    monkeypatch.setattr(job, "TRAINER", trainer)
+    jobs = {mode: job.Job(tmp_path / mode, time.monotonic() + 1200) for mode in (PLAIN, AUTO)}
+    kill, preemption = run_scenario(jobs, Plan(PLAIN, Machine({}, [], framework), "", "none"), print)
+    assert kill[:3] == (AUTO, KILL, status) and "weights" in kill.detail, jobs[AUTO].log()
+    assert (preemption.status == "ok") == (status == "ok"), preemption
+
+
+@pytest.mark.parametrize(
+    ("installed", "expected"),
+    [
+        ({}, None),
+        ({"transformers": "5.3.0"}, None),
+        ({"transformers": "4.51.0", "accelerate": "1.10.0", "lightning": "2.6.0"}, "transformers"),
+        ({"transformers": "4.9.0", "accelerate": "1.10.0", "lightning": "2.2.0"}, "lightning"),
+        ({"pytorch_lightning": "2.2.0"}, "pytorch_lightning"),
+    ],
+)
+def test_only_a_supported_framework_is_tested(installed, expected, tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    from procguard.selftest.frameworks import find_framework
+
+    for name, version in installed.items():
+        (directory := tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (directory / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.path", [str(tmp_path)])
+        found = find_framework()
+    assert found == expected
 
 
 @pytest.mark.chaos
