@@ -28,7 +28,7 @@ from procguard.system.helper_process import HelperProcess, describe_exit
 
 TRAINER = "procguard.selftest.trainer"
 PROGRESS_TIMEOUT_S = 10
-"""By default, a frozen world restarts only after 10 minutes."""
+"""By default, a frozen worker can take 30 seconds of the time limit."""
 POLL_S = 0.1
 WAIT_SHARE = 0.5
 """The share of the whole time that one wait may take, so that a hung job leaves time for the other jobs."""
