@@ -26,11 +26,18 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and
 # Where this is set, each of the hundreds of processes that the tests start compiles all our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo help test check bench chaos screenshots lint format clean
+.PHONY: demo example help test check bench chaos screenshots lint format clean
 .NOTPARALLEL: # the tests measure nothing, but their summary should be the last thing said
 
 demo: $(READY) ## Train four replicas, kill one, and watch the job recover
 	$(BIN)/procguard demo
+
+example: $(VENV)/.example-ready ## Fine-tune a model through a kill, and compare its weights with torchrun's
+	$(BIN)/python examples/compare_with_torchrun.py
+
+$(VENV)/.example-ready: pyproject.toml $(TORCH_READY)
+	$(BIN)/python $(PIP_INSTALL) --editable '.[transformers]'
+	touch $@
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-20s %s\n", $$1, $$2 }' Makefile
@@ -109,7 +116,7 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 
 check: lint test ## Run lint and test, before you submit a change
 
-# About two hours, on an idle machine. ONLY=quorum runs one benchmark.
+# About three hours, on an idle machine. ONLY=quorum runs one benchmark, and ONLY=one_world.step one part.
 bench: $(PEERS)/.ready ## Run the benchmarks (needs an idle machine)
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
