@@ -82,6 +82,8 @@ class _Manifest(_Versioned):
     """The CRC-32 of the files that only ``dcp.load`` reads."""
     defers_dcp: bool = False
     """Whether the checkpoint was published without those files. See ``complete``."""
+    number: int = 0
+    """One more than that of the previous checkpoint, so deleted ones count too. 0 from earlier releases."""
 
 
 class _NonFinite(msgspec.Struct):
@@ -251,6 +253,12 @@ class CheckpointDirectory:
         """Return the Unix time of a checkpoint, without reading its parts. Raises like ``read``."""
         return self._manifest(self.place_of(step)).time
 
+    def number_of(self, step: int) -> int:
+        """Return how many checkpoints were published up to this one, or 0 if that is unknown."""
+        with suppress(OSError, Damaged, UsageError):
+            return self._manifest(self.place_of(step)).number
+        return 0
+
     def can_record_end(self, step: int) -> bool:
         """Return whether the checkpoint's release marks finished jobs. The same release added ``files``."""
         manifest = self._manifest(self.place_of(step))
@@ -378,6 +386,7 @@ class CheckpointDirectory:
             self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
         described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        described.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
         manifest = msgspec.json.encode(described)
         with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
             file.write(msgspec.json.encode(_ManifestEnvelope(zlib.crc32(manifest), msgspec.Raw(manifest))))

@@ -10,6 +10,7 @@ slot. An unsealed slot counts as empty, so a crash during the copy cannot leave 
 from __future__ import annotations
 
 import os
+import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -36,6 +37,8 @@ RESUMES_MAX = 2
 """A snapshot is considered suspect once this many restarts from it have failed to complete a step."""
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
+_STEP, _STEP_WITHIN_BYTES = re.compile(rb',"step":([0-9]{1,18}),'), 512
+"""An encoded ``Index`` begins with its snapshot's name and step."""
 _RESUMES = struct.Struct("<Q")
 _FINGERPRINT_START, _LENGTH_BYTES = _HEADER.size + _RESUMES.size, 2
 FINGERPRINT_BYTES_MAX = DATA_START - _FINGERPRINT_START - _LENGTH_BYTES
@@ -106,6 +109,14 @@ class Slot:
         if self.header() != header:
             return None
         return SealedSlot(self, header, msgspec.json.decode(content, type=resolved(Index)))
+
+    def sealed_step(self) -> int | None:
+        """Like ``read_sealed``, but returns only the step, at a cost that does not grow with the model."""
+        header = self.header()
+        if len(header) < _HEADER.size or not any(header):
+            return None
+        found = _STEP.search(os.pread(self.descriptor, _STEP_WITHIN_BYTES, _HEADER.unpack(header)[0]))
+        return int(found[1]) if found and self.header() == header else None
 
     def header(self) -> bytes:
         return os.pread(self.descriptor, _HEADER.size, 0)
