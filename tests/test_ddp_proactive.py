@@ -29,7 +29,7 @@ from tests.lighthouse.running import Lighthouse
 pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 if importlib.util.find_spec("torch") is None:  # only the trainers import it
-    pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
+    pytest.skip("PyTorch is not installed: pip install '.[torch]'", allow_module_level=True)
 
 EXAMPLE = REPOSITORY / "examples" / "ddp_proactive" / "train_ddp_proactive.py"
 PRELOADED = ("torch._dynamo", "sklearn.datasets", "procguard.adapters.torch")

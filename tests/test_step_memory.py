@@ -58,7 +58,7 @@ def array_library(request: pytest.FixtureRequest) -> Any:
     """Return the array type and process group class for NumPy or for PyTorch."""
     if request.param == "numpy":
         return Arrays()
-    pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     return Tensors()
 
 

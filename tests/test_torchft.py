@@ -25,7 +25,7 @@ from tests.lighthouse.running import Lighthouse
 pytestmark = pytest.mark.integration
 
 if find_spec("torchft") is None:  # the import takes seconds, so only the fork server does it
-    pytest.skip("torchft is not installed: pip install procguard[torchft]", allow_module_level=True)
+    pytest.skip("torchft is not installed: pip install '.[torchft]'", allow_module_level=True)
 
 RANKS = 2
 COMMAND = REPOSITORY / "procguard/adapters/torchft/__main__.py", Path(__file__).with_name("torchft_train.py")

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 for needed in ("torchft", "parameterized"):
     if find_spec(needed) is None:
-        why = f"{needed} is not installed: pip install 'procguard[torchft,test]'"
+        why = f"{needed} is not installed: pip install '.[torchft,test]'"
         pytest.skip(why, allow_module_level=True)
 
 

@@ -18,7 +18,7 @@ from tests.harness.process import REPOSITORY
 
 for module, package in (("torch", "torch"), ("sklearn", "demo")):
     if importlib.util.find_spec(module) is None:  # only the trainers import it
-        pytest.skip(f"{module} is not installed: pip install 'procguard[{package}]'", allow_module_level=True)
+        pytest.skip(f"{module} is not installed: pip install '.[{package}]'", allow_module_level=True)
 
 
 @pytest.mark.chaos  # test_forks.py and test_process_faults.py cover forked children without PyTorch

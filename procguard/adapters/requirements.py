@@ -16,6 +16,6 @@ def explain_missing(adapter: str, requirement: str, **titles: str) -> Iterator[N
             raise
         raise ModuleNotFoundError(
             f"{adapter} requires {titles[error.name]}, which is not installed. "
-            f"Run: pip install {requirement}",
+            f"In ProcGuard's clone, run: pip install {requirement}",
             name=error.name,
         ) from None

@@ -55,5 +55,5 @@ def import_error(adapter: str, prepare: str) -> str:
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert ended.returncode == 1
-    assert f"pip install 'procguard[{adapter}]'" in ended.stderr
+    assert f"pip install '.[{adapter}]'" in ended.stderr
     return ended.stderr.splitlines()[-1]

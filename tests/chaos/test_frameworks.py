@@ -150,7 +150,7 @@ def test_repeated_faults_do_not_affect_weight_consistency_sample_coverage_checkp
 ) -> None:
     package = "torch" if framework == "loop" else framework
     if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
+        pytest.skip(f"{package} is not installed: pip install '.[{package}]'")
     with (
         Lighthouse("--port=0").listening() as lighthouse,
         Replicas(framework, tmp_path / "faulty", lighthouse, SEED=0, STEP_S=STEP_S) as job,

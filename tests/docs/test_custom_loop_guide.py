@@ -17,7 +17,7 @@ from tests.lighthouse.running import Lighthouse
 pytestmark = pytest.mark.slow
 
 if find_spec("torch") is None:
-    pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
+    pytest.skip("PyTorch is not installed: pip install '.[torch]'", allow_module_level=True)
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ def test_framework_script_reduces_the_loss(
 ) -> None:
     package = request.node.callspec.id
     if find_spec(package) is None:
-        pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
+        pytest.skip(f"{package} is not installed: pip install '.[{package}]'")
     common, *scripts = code_blocks("docs/guides/frameworks.md", "python")
     assert len(scripts) == 3
     (tmp_path / "train.py").write_text(common + scripts[script_number - 1])

@@ -387,5 +387,5 @@ def test_an_invalid_url_is_rejected(value):
 
 def test_a_url_without_obstore_names_the_extra(monkeypatch):
     monkeypatch.setattr(bucket, "find_spec", lambda _: None)
-    with pytest.raises(UsageError, match=r"procguard\[bucket\]"):
+    with pytest.raises(UsageError, match=r"\.\[bucket\]"):
         locate("s3://b/run")

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from procguard.adapters.requirements import explain_missing
 
-with explain_missing(__name__, "'procguard[accelerate]'", accelerate="Accelerate"):
+with explain_missing(__name__, "'.[accelerate]'", accelerate="Accelerate"):
     import accelerate
 
 if not (1, 3) <= tuple(int(part) for part in accelerate.__version__.split(".")[:2]) < (2, 0):
     raise ImportError(
         f"procguard.adapters.accelerate requires Accelerate >=1.3,<2, but {accelerate.__version__} is "
-        "installed. Run: pip install 'procguard[accelerate]'"
+        "installed. In ProcGuard's clone, run: pip install '.[accelerate]'"
     )
 
 from procguard.adapters.accelerate.accelerator import Accelerator

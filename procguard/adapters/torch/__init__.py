@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from procguard.adapters.requirements import explain_missing
 
-with explain_missing(__name__, "'procguard[torch]'", torch="PyTorch"):
+with explain_missing(__name__, "'.[torch]'", torch="PyTorch"):
     import torch  # noqa: F401  # imported first, to give a clear error if it is missing
 
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from procguard.adapters.requirements import explain_missing
 
-with explain_missing(
-    __name__, "'procguard[transformers]'", accelerate="Accelerate", transformers="Transformers"
-):
+with explain_missing(__name__, "'.[transformers]'", accelerate="Accelerate", transformers="Transformers"):
     import accelerate  # noqa: F401 - fail at import time, not later in Trainer.__init__
     import transformers
 
@@ -18,8 +16,9 @@ if not (5, 3) <= tuple(int(part) for part in transformers.__version__.split(".")
     # The adapter overrides Trainer methods that are not part of the stable API of Transformers.
     raise ImportError(
         "procguard.adapters.transformers requires release 5.3 or later of Transformers 5, but "
-        f"{transformers.__version__} is installed. Run: pip install 'procguard[transformers]' "
-        "'transformers>=5.3,<6'. Without replicas, --auto-prepare supports Transformers from 4.51"
+        f"{transformers.__version__} is installed. In ProcGuard's clone, run: pip install "
+        "'.[transformers]' 'transformers>=5.3,<6'. "
+        "Without replicas, --auto-prepare supports Transformers from 4.51"
     )
 
 from procguard.adapters.transformers.trainer import ProcGuardTrainer

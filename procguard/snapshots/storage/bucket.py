@@ -39,7 +39,7 @@ class _Overtaken(OSError):
 
 def require_obstore(url: str) -> None:
     if find_spec("obstore") is None:
-        raise UsageError(f"{url!r} requires obstore; install it with: pip install 'procguard[bucket]'")
+        raise UsageError(f"{url!r} requires obstore; run pip install '.[bucket]' in ProcGuard's clone")
 
 
 def part_plan(size: int) -> tuple[int, int]:

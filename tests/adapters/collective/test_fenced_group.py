@@ -21,7 +21,7 @@ from tests.adapters.ranks import LONG, GroupRanks, assert_works
 @pytest.fixture(params=["ring", "torch"])
 def ranks(request: pytest.FixtureRequest) -> Iterator[GroupRanks[Any]]:
     if request.param == "torch":
-        pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+        pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     with import_module(f"tests.adapters.{request.param}_ranks").Ranks() as ranks:
         yield ranks
 

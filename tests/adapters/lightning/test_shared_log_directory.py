@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
-    pytest.skip("Lightning is not installed: pip install 'procguard[lightning]'", allow_module_level=True)
+    pytest.skip("Lightning is not installed: pip install '.[lightning]'", allow_module_level=True)
 
 import lightning
 from lightning.pytorch.cli import SaveConfigCallback

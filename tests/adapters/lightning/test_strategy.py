@@ -25,7 +25,7 @@ from procguard.wire.messages import Cause
 from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
 
 if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
-    pytest.skip("Lightning is not installed: pip install 'procguard[lightning]'", allow_module_level=True)
+    pytest.skip("Lightning is not installed: pip install '.[lightning]'", allow_module_level=True)
 
 import lightning
 import torch

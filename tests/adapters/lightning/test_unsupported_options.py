@@ -11,7 +11,7 @@ import pytest
 from procguard.errors import UsageError
 
 if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
-    pytest.skip("Lightning is not installed: pip install 'procguard[lightning]'", allow_module_level=True)
+    pytest.skip("Lightning is not installed: pip install '.[lightning]'", allow_module_level=True)
 
 from lightning.pytorch.callbacks import (
     BatchSizeFinder,

@@ -20,7 +20,7 @@ import pytest
 
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from procguard.adapters.torch.groups.backends import GlooBackend  # noqa: E402
 from procguard.adapters.torch.groups.group import (  # noqa: E402

@@ -10,7 +10,7 @@ import pytest
 from procguard.client.healing.state_checksum import ROW_BYTES, WEIGHTS, row_and_column_sums
 from procguard.client.healing.stream import encode_leaf
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from procguard.arrays.device_sums import device_sums  # noqa: E402
 

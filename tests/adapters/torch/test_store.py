@@ -15,7 +15,7 @@ import pytest
 
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from torch.distributed import HashStore  # noqa: E402
 

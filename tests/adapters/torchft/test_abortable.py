@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 import pytest
 
 if find_spec("torch") is None:
-    pytest.skip("torch is not installed: pip install procguard[torch]", allow_module_level=True)
+    pytest.skip("torch is not installed: pip install '.[torch]'", allow_module_level=True)
 
 import torch
 

@@ -9,9 +9,7 @@ from abc import ABC
 import pytest
 
 if importlib.util.find_spec("transformers") is None:  # importing it takes seconds
-    pytest.skip(
-        "Transformers is not installed: pip install 'procguard[transformers]'", allow_module_level=True
-    )
+    pytest.skip("Transformers is not installed: pip install '.[transformers]'", allow_module_level=True)
 
 import torch
 from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer

@@ -29,9 +29,7 @@ from tests.replicas import LONG, ReplicaSet
 
 # Avoids importing them, which takes seconds
 if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
-    pytest.skip(
-        "Transformers is not installed: pip install 'procguard[transformers]'", allow_module_level=True
-    )
+    pytest.skip("Transformers is not installed: pip install '.[transformers]'", allow_module_level=True)
 
 import numpy as np
 import torch

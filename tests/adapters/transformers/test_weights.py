@@ -11,9 +11,7 @@ from procguard.errors import UsageError
 
 # Avoids importing them, which takes seconds
 if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
-    pytest.skip(
-        "Transformers is not installed: pip install 'procguard[transformers]'", allow_module_level=True
-    )
+    pytest.skip("Transformers is not installed: pip install '.[transformers]'", allow_module_level=True)
 
 import torch
 

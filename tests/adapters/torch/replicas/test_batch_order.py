@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-pytest.importorskip("numpy", reason="numpy is not installed: pip install 'procguard[torch]'")
-pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+pytest.importorskip("numpy", reason="numpy is not installed: pip install '.[torch]'")
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from procguard.adapters.torch.replicas.data.batch_order import BatchOrder, BatchPosition, ReadAhead
 from procguard.client.step.heal_plan import recovery_plan

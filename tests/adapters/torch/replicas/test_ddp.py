@@ -21,7 +21,7 @@ from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica
 from procguard.errors import QuorumTimeout, UsageError
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from procguard.adapters.torch import DistributedDataParallel, Optimizer, ProcessGroupGloo  # noqa: E402
 from procguard.adapters.torch.replicas.trainers.checkpoint_directory import resume  # noqa: E402

@@ -21,7 +21,7 @@ from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 from tests.replicas import ReplicaSet
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset  # noqa: E402
 

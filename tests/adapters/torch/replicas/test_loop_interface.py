@@ -19,7 +19,7 @@ from procguard.client.healing import stream as state_stream
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from torch.distributed import ReduceOp  # noqa: E402
 
@@ -244,4 +244,4 @@ def test_importing_the_torch_adapter_without_torch_fails_with_a_pip_install_hint
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert ended.returncode == 1
-    assert "pip install 'procguard[torch]'" in ended.stderr
+    assert "pip install '.[torch]'" in ended.stderr

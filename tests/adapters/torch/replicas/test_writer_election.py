@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 if importlib.util.find_spec("torch") is None:
-    pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
+    pytest.skip("PyTorch is not installed: pip install '.[torch]'", allow_module_level=True)
 
 import numpy as np
 import torch
