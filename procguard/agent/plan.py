@@ -87,11 +87,11 @@ class JobPlan(LaunchConfig):
     """How long a worker may stay in uninterruptible sleep (D state). If None, the environment decides."""
     resets_restarts: bool = False
     """Whether each committed step resets the count toward ``max_restarts``."""
+    script: tuple[str, ...] = ()
+    """The script and its arguments, as the user gave them. Empty in a launch from Python."""
 
     replicas: int = 0
     """0 without ``--replicas``. The job is then one group, and the remaining fields are unused."""
-    script: tuple[str, ...] = ()
-    """The script and its arguments, as the user gave them."""
     gpus: tuple[str, ...] = ()
     external_lighthouse: Address | None = None
     """If None, node 0 starts one at ``master_addr``. Without that, nodes meet in ``checkpoint_dir``."""

@@ -24,6 +24,7 @@ def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
     """Raises ``UsageError`` if the options conflict."""
     program, arguments = _command(line, environment)
     plan = plan_of(_launch_config(line, environment), program, arguments, environment)
+    plan = replace(plan, script=(line.script, *line.arguments))
     if (line.options["replicas"] or plan.checkpoint_dir) and "max_restarts" not in line.given:
         plan = replace(plan, max_restarts=MAX_RESTARTS, resets_restarts=True)
     return _with_replicas(plan, line, environment) if line.options["replicas"] else plan
@@ -88,7 +89,6 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
     plan = replace(
         plan,
         replicas=options["replicas"],
-        script=(line.script, *line.arguments),
         run_id=job_id,
         external_lighthouse=external,
         master_addr=(plan.master_addr or "").strip("[]") if nodes > 1 else LOOPBACK,
