@@ -36,6 +36,7 @@ PURE = {
     "adapters.torchelastic.parameters",
     "arrays.dtensors",
     "report.accounting",
+    "report.corrections",
     "report.history",
     "report.journal",
     "report.record",

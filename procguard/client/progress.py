@@ -189,6 +189,7 @@ class Reporter:
     @contextmanager
     def pause(self, why: str, only_manager: ManagerProgress | None = None) -> Iterator[None]:
         _log.debug("Progress paused: %s", why)
+        self.send_unsent_step()
         with ExitStack() as stack:
             stack.callback(self.send_state_if_changed)
             stack.callback(self._pauses.discard, stack)
@@ -227,8 +228,8 @@ class Reporter:
         return True
 
     def send_step(self, step: int) -> None:
-        """Send a completed step, or keep it for ``send_unsent_step`` if the rate limit applies."""
-        is_sent = self.send(INTERVAL_S, step=step)
+        """Send a completed step, or keep it for ``send_unsent_step`` if it is too soon or the send fails."""
+        is_sent = self.send(INTERVAL_S, step=step) and self.last_sent_state is not None
         self._unsent_step = None if is_sent else step
         if not is_sent:
             self.start_thread()
@@ -239,6 +240,8 @@ class Reporter:
         if step is not None and self.channel.has_agent and self._pid == os.getpid():
             self._unsent_step = None
             self.send(step=step)
+            if self.last_sent_state is None and self._unsent_step is None:  # the agent's queue is full
+                self._unsent_step = step
 
     def start_thread(self) -> None:
         if (self._has_guard or self.channel.has_supervisor) and not self._has_thread:

@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from . import VARIABLE, channel
+from . import VARIABLE, channel, progress_bars
 from .import_log import ImportLog
 from .inspector import Inspector
 from .wait_counts import WaitCounts
@@ -97,6 +97,7 @@ class Monitor:
                         os.close(old)
                         self._inspector.reopen()
                 self._report_progress()
+                progress_bars.mark_streams()
 
     def _await_request(self, fd: int) -> bool:
         """Take samples until a request arrives. Return False if a progress report is due first."""

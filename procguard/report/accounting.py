@@ -58,19 +58,23 @@ class Entry(NamedTuple):
     """Counts from 1 in each feed. None for the latest commit, which may be repeated."""
     at: float
     event: FeedEvent
+    server: tuple[str, str] | None = None
+    """See ``LaunchRecord.server``."""
 
 
 def apply(record: LaunchRecord, entry: Entry) -> None:
     """Add an event to the record, unless the record already includes it."""
-    feed, number, at, event = entry
+    feed, number, at, event, server = entry
     if feed not in record.feeds:
         record.feeds, record.position, record.declared_s = [*record.feeds, feed][-FEEDS_MAX:], 0, 0.0
         record.began_at, record.rollback = record.began_at or at, None
         record.takeover = record.outage = None
+        record.previous_server, record.server = record.server, None
         _pause(record, at).is_takeover = len(record.feeds) > 1
     if feed != record.feeds[-1] or (number is not None and number <= record.position):
         return
     record.position, record.updated_at = number or record.position, max(record.updated_at, at)
+    record.server, record.min_replicas = server or record.server, event.min_replicas or record.min_replicas
     _apply_event(record, event, at)
     record.replicas = event.replicas or record.replicas
     if record.outage is not None and record.takeover is not None:  # they arrive in either order
@@ -246,8 +250,9 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if known is not None:
         gone = tuple(host for host in known.hosts if host not in event.hosts)
         if name or not {*known.hosts} < {*event.hosts}:  # a job without replicas restarts to admit a node
-            _lose(record, name, gone or known.hosts, at)
+            _lose(record, name, gone or _lost_hosts(record, name, known), at)
         _remove(record, name, at)
+    record.attempt = "" if name else event.text
     record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
     pause = _pause(record, at)
     pause.has_joins = True
@@ -269,7 +274,7 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     record.step = max(before, event.step)
     for name, member in list(record.members.items()):
         if name and member.feed != record.feeds[-1]:
-            _lose(record, name, member.hosts, at)
+            _lose(record, name, _lost_hosts(record, name, member), at)
     if not pause.needs_quorum:
         before += _regain(record, before, event.step)
     if pause.needs_quorum or pause.is_takeover or pause.category == "stalls":
@@ -281,13 +286,13 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if event.step > before:
         _redate_lost_nodes(record, pause, event.step, at)
     elif event.step < before:
-        _roll_back(record, pause, before, before - event.step)
+        roll_back(record, pause, before, before - event.step)
         add_point(record.history, at, before)
     record.step = event.step
     add_point(record.history, at, event.step)
 
 
-def _roll_back(record: LaunchRecord, pause: Pause, reached: int, steps: int) -> None:
+def roll_back(record: LaunchRecord, pause: Pause, reached: int, steps: int) -> None:
     # Steps from before this launch are not part of its observed time.
     useful_s = max(0.0, record.observed_s - sum(record.lost_s.values()))
     seconds = min(steps * record.step_s, useful_s)
@@ -315,6 +320,16 @@ def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float)
             record.incidents[nth] = replace(each, step=step, at=lost_at)
 
 
+def _lost_hosts(record: LaunchRecord, name: str, member: Member) -> tuple[str, ...]:
+    """A failure goes unrecorded because the node that would have recorded it is the one that was lost."""
+    if not name:  # only if no other node has seen steps, in which case the first one was the writer
+        return member.hosts[:1]
+    previous = record.previous_server
+    if previous is not None and previous != record.server and previous[1] in member.hosts:
+        return (previous[1],)
+    return member.hosts
+
+
 def _lose(record: LaunchRecord, name: str, hosts: tuple[str, ...], at: float) -> None:
     """Record a failure that no lighthouse has reported."""
     undetected_s = max(0.0, at - (record.accounted_at or at))
@@ -337,7 +352,7 @@ def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | N
     name, member = event.replica, record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
         if member is not None:
-            return event._replace(hosts=member.hosts, text=LOST_UNSEEN, cause=EventCause.UNSEEN)
+            return event._replace(hosts=_lost_hosts(record, name, member), text=LOST_UNSEEN, cause=EventCause.UNSEEN)
         if len(record.feeds) > 1:
             return None
     elif member is not None and event.cause is EventCause.NOT_BACK:  # its hosts did come back
@@ -406,6 +421,11 @@ def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     began_at = max(record.began_at, noted_at - event.seconds)
     note = Note(event.text, event.detail, began_at, event.hosts, event.culprits)
     if (incident := _incident_at(record, name, noted_at)) is not None:
+        if not name:  # the diagnosis is about the workers, and not about a node that dropped out later
+            attempt = incident.key.partition("/")[0]
+            incident = next(each for each in record.incidents if each.ends(attempt))
+            if incident.cause_kind is EventCause.UNSEEN:
+                return
         _explain(record, incident, note)
     elif name in record.members:
         record.early_notes[name] = note
@@ -438,20 +458,20 @@ def _origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> None:
 
 def _blame_lost_node(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
     """Replace a failure of workers that had only lost their peer."""
-    _retract_failure(record, incident.hosts)
-    _count_failure(record, origin.hosts)
-    blamed = replace(incident, hosts=origin.hosts, cause=origin.cause, root_cause="")
+    retract_failure(record, incident.hosts)
+    count_failure(record, origin.hosts)
+    blamed = replace(incident, hosts=origin.hosts, cause=origin.cause, root_cause="", cause_kind=EventCause.UNSEEN)
     _update(record, lambda each: each is incident, lambda _: blamed)
 
 
 def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
     if not awaits_origin(incident):
         return
-    _retract_failure(record, incident.hosts)
+    retract_failure(record, incident.hosts)
     attributed = replace(incident, kind=origin.kind, hosts=origin.hosts, cause=origin.cause, has_origin=True)
     if origin.kind == "failure":
         attributed = replace(attributed, hosts=incident.hosts) if incident.has_culprits else attributed
-        _count_failure(record, attributed.hosts)
+        count_failure(record, attributed.hosts)
     else:
         attributed = replace(attributed, root_cause="", line="")
     _update(record, lambda each: each is incident, lambda _: attributed)
@@ -475,7 +495,7 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
     # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.
     if incident.kind == "departure":
-        _count_failure(record, incident.hosts)
+        count_failure(record, incident.hosts)
         earlier_s = max(0.0, incident.at - note.began_at)
         back_s = None if incident.back_s is None else incident.back_s + earlier_s
         explained = replace(explained, kind="failure", at=incident.at - earlier_s, back_s=back_s)
@@ -486,15 +506,24 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
         _add(parts, "detection", min(earlier_s, parts.get("restart", 0.0)))
         _deduct(parts, ["restart"], earlier_s)
     if note.culprits and explained.kind == "failure":  # the first rank to exit may only have lost its peer
-        _retract_failure(record, incident.hosts)
-        _count_failure(record, note.culprits)
+        retract_failure(record, incident.hosts)
+        count_failure(record, note.culprits)
         explained = replace(explained, hosts=note.culprits, has_culprits=True)
     _update(record, lambda each: each is incident, lambda _: explained)
 
 
+def _key(record: LaunchRecord, event: FeedEvent) -> str:
+    if not record.attempt:
+        return f"{record.feeds[-1]}/{record.position}/{event.replica}"
+    # Without replicas, each node has a feed of its own.
+    if event.kind is EventKind.STALL:
+        return f"{record.attempt}/stall-{record.step}"
+    return f"{record.attempt}/{sum(each.ends(record.attempt) for each in record.incidents)}"
+
+
 def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
     return Incident(
-        f"{record.feeds[-1]}/{record.position}/{event.replica}",
+        _key(record, event),
         _KINDS[event.kind],
         at,
         max(event.step, record.step),
@@ -505,6 +534,7 @@ def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
         remaining=len(record.members),
         replicas=max(record.replicas, event.replicas),
         cause_kind=event.cause or UNSET,
+        min_replicas=record.min_replicas,
     )
 
 
@@ -512,11 +542,11 @@ def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
     incident = _incident(record, event, at)
     record.incidents = [*record.incidents, incident][-INCIDENTS_MAX:]
     if incident.kind == "failure":
-        _count_failure(record, event.hosts)
+        count_failure(record, event.hosts)
     return incident.key
 
 
-def _count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
+def count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
     record.failures += 1
     for host in hosts:
         _add(record.host_failures, host, 1)
@@ -524,7 +554,7 @@ def _count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
         record.host_failures = dict(Counter(record.host_failures).most_common(HOSTS_MAX // 2))
 
 
-def _retract_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
+def retract_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
     record.failures -= 1
     record.host_failures = dict(Counter(record.host_failures) - Counter(hosts))
 

@@ -48,19 +48,20 @@ class Journal:
         known = self.cursor[1] if answer.feed == self.cursor[0] else 0
         for number, (age_s, event) in enumerate(answer.events, answer.position + 1):
             if number > known:
-                self._add(Entry(answer.feed, number, at - age_s, with_cause(event)))
+                self._add(Entry(answer.feed, number, at - age_s, with_cause(event), answer.server))
         if answer.commit and self.cursor == (answer.feed, answer.position + len(answer.events)):
-            self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1]))
+            self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1], answer.server))
 
-    def started(self, attempt: int, hosts: Sequence[str], at: float) -> None:
+    def started(self, attempt: int, hosts: Sequence[str], at: float, tag: str = "") -> None:
         if self.record.members:
             self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
         self._attempts, self._step = [*self._attempts[:1], attempt], None
-        self.add(described(EventKind.JOIN, "", hosts, str(attempt)), at)
+        self.add(described(EventKind.JOIN, "", hosts, f"{tag}{attempt}"), at)
 
-    def stepped(self, step: int, at: float, idle_s: float = 0.0) -> None:
+    def stepped(self, step: int, at: float, idle_s: float = 0.0, first_step: int | None = None) -> None:
         if self._step is None:  # only now is it known where the workers have resumed
-            self.add(FeedEvent(EventKind.QUORUM, step - 1, replicas=1), at)
+            resumed = (step if first_step is None else max(1, min(first_step, step))) - 1
+            self.add(FeedEvent(EventKind.QUORUM, resumed, replicas=1), at)
             self.add(FeedEvent(EventKind.COMMIT, step), at)
         elif step > self._step and self._has_stalled():
             self._add_stall(step, at)

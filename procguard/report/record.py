@@ -27,6 +27,7 @@ CATEGORIES = {
     "healing": "Healing",
     "repeated": "Repeated steps",
     "stalls": "Stalls",
+    "stragglers": "Stragglers",
 }
 """The parts of lost time, with their labels."""
 
@@ -65,6 +66,24 @@ class Incident(Struct, frozen=True):
     has_culprits: bool = False
     """Whether the hosts come from a ``Note``, which takes precedence over an ``Origin``."""
     cause_kind: EventCause | UnsetType = UNSET
+    min_replicas: UInt63 = 0
+
+    def ends(self, attempt: str) -> bool:
+        """Return whether this incident has interrupted that attempt of a job without replicas."""
+        return self.kind != "stall" and self.key.startswith(f"{attempt}/")
+
+
+class NodeEvent(Struct, frozen=True):
+    """A failure or departure on one node, which the other nodes may not have seen."""
+
+    kind: Literal["failure", "departure"]
+    at: Time
+    hosts: Hosts
+    cause: Text
+    step: UInt63
+    attempt: Text
+    launched_at: Time
+    """When the node's launcher started."""
 
 
 class Origin(Struct, frozen=True):
@@ -151,6 +170,10 @@ class LaunchRecord(Struct):
     steps_lost: UInt63 = 0
     steps_regained: UInt63 = 0
     """Rolled-back steps that a returning replica still had. They are not part of ``steps_lost``."""
+    steps_unsaved: UInt63 = 0
+    """The steps beyond ``step`` that a stopped launch could not save. They are part of ``steps_lost``."""
+    previous_step: UInt63 | None = None
+    """The step at which the previous launch was interrupted, or 0 if it finished."""
     failures: UInt63 = 0
     host_failures: Annotated[dict[Text, UInt63], _BOUNDED] = {}
     incidents: Annotated[list[Incident], _FEW] = []
@@ -166,6 +189,12 @@ class LaunchRecord(Struct):
     """The number of events of the last feed that the record includes."""
     members: Annotated[dict[str, Member], _BOUNDED] = {}
     replicas: UInt63 = 0
+    min_replicas: UInt63 = 0
+    attempt: Text = ""
+    """Without replicas, identifies the latest start of the workers."""
+    server: tuple[Text, Text] | None = None
+    """The token and host of the launcher that runs the last feed's lighthouse."""
+    previous_server: tuple[Text, Text] | None = None
     pause: Pause | None = None
     rollback: Rollback | None = None
     declared_s: Time = 0.0

@@ -10,24 +10,26 @@ import logging
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import deepcopy
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from uuid import uuid4
 
 from msgspec.structs import replace
 
 from procguard.admin.query import RECONNECT_AFTER_S, Observer
 from procguard.errors import UsageError
-from procguard.report import store
+from procguard.report import corrections, store
 from procguard.report.accounting import closed
 from procguard.report.facts import Facts
 from procguard.report.journal import Journal, described
+from procguard.report.node_events import EventReader, write_event
 from procguard.report.page import render_page
-from procguard.report.record import DELIVERED_MAX, Incident, LaunchRecord, Outcome, goodput
+from procguard.report.record import DELIVERED_MAX, Incident, LaunchRecord, NodeEvent, Outcome, goodput
 from procguard.report.totals import build_report
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -48,7 +50,7 @@ WRITE_S = 3.0
 FINISH_TIMEOUT_S = 5.0
 WRITER_WAIT_S = 3.0
 """How long an exiting node waits for the writer's final record, in order to print the same summary."""
-UNSENT_NOTES_MAX = 100
+UNSENT_NOTES_MAX = NODE_EVENTS_MAX = 100
 
 
 class Summary(NamedTuple):
@@ -63,6 +65,8 @@ class Summary(NamedTuple):
     steps_regained: int = 0
     is_stored: bool = False
     """Whether the figures are those of the stored record."""
+    steps_unsaved: int = 0
+    warnings: tuple[tuple[str, str], ...] = ()
 
 
 class Recorder:
@@ -84,6 +88,12 @@ class Recorder:
         self._delivered: list[str] = []
         self._closed: LaunchRecord | None = None
         self._is_writing = False
+        self._node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
+        self._event_reader = EventReader()
+        self._sharing: threading.Thread | None = None
+        self._reached_step = 0
+        self._saved_step: int | None = None
+        self._is_external = False
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
@@ -98,8 +108,9 @@ class Recorder:
         self._follower: threading.Thread | None = None
         self._writer = start_thread("procguard-report", self._keep_writing)
 
-    def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
-        """Take the events from a lighthouse."""
+    def follow(self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False) -> None:
+        """Take the events from a lighthouse. Unless it is external, the writer's launcher runs it."""
+        self._is_external = is_external
         self._follower = self._follower or start_thread(
             "procguard-report", lambda: self._follow(connect, job_id)
         )
@@ -139,18 +150,18 @@ class Recorder:
             self._notes[uuid4().hex] = time.monotonic(), note
         self._wake.set()
 
-    def started(self, attempt: int, hosts: Sequence[str], *, was_spare: bool = False) -> None:
+    def started(self, attempt: int, hosts: Sequence[str], *, was_spare: bool = False, tag: str = "") -> None:
         """Record a start of the workers of a job without replicas."""
         with self._lock:
             if was_spare:  # this node's own record has a gap, so continue the stored one
                 self._journal = Journal(uuid4().hex)
-            self._journal.started(attempt, hosts, self._now())
+            self._journal.started(attempt, hosts, self._now(), tag)
 
-    def stepped(self, step: int | None, idle_s: float = 0.0) -> None:
+    def stepped(self, step: int | None, idle_s: float = 0.0, first_step: int | None = None) -> None:
         """Record the latest step of a job without replicas, and how long its workers have been idle."""
         if step is not None and 0 < step < 1 << 63:
             with self._lock:
-                self._journal.stepped(step, self._now(), idle_s)
+                self._journal.stepped(step, self._now(), idle_s, first_step)
 
     def ended(self, event: FeedEvent) -> None:
         """Record the failure or departure that has ended an attempt of a job without replicas."""
@@ -161,6 +172,34 @@ class Recorder:
         """Record that this node was stopped, so that the next writer does not take it for lost."""
         with self._lock:
             self._journal.left(socket.gethostname(), self._now())
+
+    def witnessed(
+        self, kind: Literal["failure", "departure"], hosts: Sequence[str], cause: str, *, has_peers: bool
+    ) -> None:
+        """Record an event on this node that counts even if no other node or lighthouse sees it."""
+        safe = described(EventKind.NOTE, "", hosts, cause)
+        with self._lock:
+            own = self._journal.record
+            event = NodeEvent(kind, self._now(), safe.hosts, safe.text, own.step, own.attempt, self._began_at)
+            if kind == "failure":
+                self._node_events.append(event)
+        if has_peers and self._name:
+            self._sharing = start_thread("procguard-report", self._share, event)
+
+    def has_departed(self, host: str) -> bool:
+        """Return whether the launcher on ``host`` has stated that it left the latest attempt on request."""
+        with self._lock:
+            wanted = "departure", (host,), self._journal.record.attempt
+            return any((each.kind, each.hosts, each.attempt) == wanted for each in self._node_events)
+
+    def slowed(self, seconds: float) -> None:
+        """Add to the time that stragglers have cost."""
+        with self._lock:
+            corrections.add_straggling(self._journal.record, seconds)
+
+    def set_final_step(self, reached: int, saved: int | None) -> None:
+        """Call before ``finish``. ``saved`` is the step that a stopped job resumes from, if it is known."""
+        self._reached_step, self._saved_step = reached if 0 < reached < 1 << 63 else 0, saved
 
     def storage_failed(self, problem: str, seconds: float) -> None:
         """Tell all nodes why the lighthouse that this node is starting could not start earlier."""
@@ -203,13 +242,22 @@ class Recorder:
         with self._lock:
             if self._closed is not None:
                 return replace(deepcopy(self._closed), delivered=[*self._delivered])
+            self._add_node_events(self._journal.record, is_final=False)
             record = deepcopy(self._journal.record)
+            if self._stop_writing.is_set():
+                self._add_node_events(record, is_final=True)
+                corrections.set_final_step(record, self._reached_step, self._saved_step, self._now())
+            record.previous_step = self._previous_step
             record.launched_at = record.launched_at or min(self._began_at, record.began_at or self._began_at)
             warnings = record.warnings | self._warnings
             record.warnings = {topic: text for topic, text in warnings.items() if text}
             record.facts, record.delivered = replace(record.facts, **self._facts), [*self._delivered]
         record.updated_at = self._now()
         return record
+
+    def _add_node_events(self, record: LaunchRecord, *, is_final: bool) -> None:
+        for event in self._node_events:
+            corrections.add_node_event(record, event, is_final=is_final)
 
     @property
     def previous_step(self) -> int | None:
@@ -235,6 +283,8 @@ class Recorder:
                 self._wake.set()
                 if thread is not None:
                     thread.join(FINISH_TIMEOUT_S)
+            if self._sharing is not None and not self._writer.is_alive():
+                self._sharing.join(FINISH_TIMEOUT_S)
             if self._writer.is_alive():
                 self._warn(f"no response within {FINISH_TIMEOUT_S:g} s")
             final = self._final
@@ -242,7 +292,7 @@ class Recorder:
             self._closed = record = closed(record, outcome, record.updated_at)
             duration_s = record.updated_at - (record.launched_at or self._began_at)
             ratio = goodput(record.productive_s, record.observed_s)
-            previous, first = self._previous_step, record.first_step
+            previous, first = record.previous_step, record.first_step
             repeated = None if previous is None or first is None else max(0, previous - first)
             self._summary = Summary(
                 record.step,
@@ -253,6 +303,8 @@ class Recorder:
                 repeated,
                 record.steps_regained,
                 final is not None,
+                record.steps_unsaved,
+                tuple(record.warnings.items()),
             )
         return self._summary
 
@@ -288,7 +340,9 @@ class Recorder:
         with self._lock:
             now, pending = time.monotonic(), islice(self._notes.items(), NOTES_MAX)
             notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
-            return FeedRequest(job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes)
+            request = FeedRequest(job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes)
+        is_serving = request.is_writer and not self._is_external
+        return request._replace(lighthouse_host=clipped(socket.gethostname()) if is_serving else "")
 
     def _receive(self, answer: FeedAnswer | None) -> None:
         """An answer that came late is dropped, because its ages would be wrong."""
@@ -323,6 +377,21 @@ class Recorder:
             elif not (directory and cursor[0]):
                 self._is_writing = writes
 
+    def _share(self, event: NodeEvent) -> None:
+        with suppress(OSError, ValueError, UsageError):  # the writer warns of a failing directory
+            write_event(storage_at(locate(self._directory()), store.RETRY_S), event)
+
+    def _read_node_events(self, storage: Storage, *, prunes: bool) -> None:
+        # A preempted job has no time to read the departures of all its nodes.
+        events = self._event_reader.read(
+            storage, self._journal.record.began_at, only_failures=self._outcome == "stopped", prunes=prunes
+        )
+        # Nodes that share this host cannot be told apart, so one's departure must not excuse another's loss.
+        own = "departure", (socket.gethostname(),)
+        with self._lock:
+            self._node_events.extend(each for each in events if (each.kind, each.hosts) != own)
+            self._add_node_events(self._journal.record, is_final=False)
+
     def _amend_final(self) -> None:
         assert self._final is not None
         self._serial += 1
@@ -349,6 +418,8 @@ class Recorder:
             # While this node was frozen, another writer may have recorded the end of the launch.
             stored = store.read_launch(storage, self._name)
             writes = stored is None or stored.outcome is None or stored.serial <= self._serial
+        if writes or self._journal.record.pause is not None:
+            self._read_node_events(storage, prunes=writes)
         page = store.page_name(storage) if is_last else ""
         if writes:
             record = self.current()
@@ -392,7 +463,8 @@ class Recorder:
         with self._lock:
             is_own = self._journal.merge(stored)
             if is_own:
-                self._journal.record.facts = stored.facts
+                own = self._journal.record
+                own.facts, own.warnings, own.launched_at = stored.facts, stored.warnings, stored.launched_at
                 self._add_delivered(stored.delivered)
             has_trained = self._journal.record.first_commit_at is not None
         previous: LaunchRecord | None = stored

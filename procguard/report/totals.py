@@ -97,7 +97,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     observed_s = sum(each.observed_s for each in records)
     steps_lost = sum(each.steps_lost for each in records)
     trained = [each for each in records if each.first_commit_at is not None]
-    last_keys = {key for each in stored if each and each.pause for key in each.pause.keys}
+    last_keys = {each.began_at: each.pause.keys for each in stored if each and each.pause}
     for before, after in pairwise(trained):
         if before.outcome == "finished":
             continue
@@ -113,7 +113,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         if steps > 0:
             lost["repeated"] += repeated_s
             steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
-        _charge_relaunch(before, after, last_keys, sum(lost.values()) - earlier_s, max(0, steps))
+        keys = last_keys.get(before.began_at, set())
+        _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
     incidents = [one for each in records for one in each.all_incidents if _is_listed(one, each)]
     del incidents[:-INCIDENTS_MAX]
     failures = sum(each.failures for each in records)

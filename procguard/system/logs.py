@@ -27,6 +27,7 @@ from textwrap import indent
 from procguard.env import LAUNCH_DIRECTORY, NARRATED
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor, write_all
+from procguard.system.line_start import line_start
 from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
 from procguard.system.text import printable_lines
 
@@ -103,9 +104,9 @@ class JsonLines(logging.Formatter):
 class LineWriter(logging.Handler):
     """Queues lines without blocking, and writes them to a descriptor from a background thread."""
 
-    def __init__(self, fd: int, path: str | None = None) -> None:
+    def __init__(self, fd: int, path: str | None = None, *, shared_after: int | None = None) -> None:
         super().__init__()
-        self._fd = fd
+        self._fd, self._shared_after = fd, shared_after
         self._path = Path(path).absolute() if path and not is_stream(path) else None
         self._reopened = contextlib.ExitStack()
         self._lines: Queue[bytes | None] = Queue(LINES_WAITING_MAX)
@@ -138,11 +139,12 @@ class LineWriter(logging.Handler):
         super().close()
 
     def _write_all(self) -> None:
-        while (line := self._lines.get()) is not None:
+        for written, line in enumerate(iter(self._lines.get, None)):
+            is_shared = self._shared_after is not None and written >= self._shared_after
             with contextlib.suppress(OSError):
                 self._reopen_if_rotated()
             with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the server
-                write_all(self._fd, line)
+                write_all(self._fd, line_start(self._fd) + line if is_shared else line)
         self._reopened.close()
 
     def _reopen_if_rotated(self) -> None:
@@ -153,14 +155,15 @@ class LineWriter(logging.Handler):
 
 
 @contextlib.contextmanager
-def log_output(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
+def log_output(style: str, level: str, fd: int = 2, path: str | None = None, *, shared_after: int | None = None) -> Iterator[None]:
     """Return a context manager within which ProcGuard's log is written to ``fd``.
 
     Args:
         style: ``text``, ``json``, or a Python ``logging`` format string.
         path: The file behind ``fd``. It is reopened if it gets deleted or renamed.
+        shared_after: The number of lines after which workers may leave a progress bar on ``fd``.
     """
-    writer = LineWriter(fd, path)
+    writer = LineWriter(fd, path, shared_after=shared_after)
     own = {"text": TextLines, "json": JsonLines}
     writer.setFormatter(own[style]() if style in own else FormattedLines(style))
     root = logging.getLogger("procguard")

@@ -61,7 +61,7 @@ class EventCause(IntEnum):
     """In a ``NOTE``: the lease could not be written for ``seconds``, so no lighthouse could serve the job."""
 
 
-@optional_fields("cause")
+@optional_fields("cause", "min_replicas")
 class FeedEvent(NamedTuple):
     kind: EventKind
     step: UInt63 = 0
@@ -78,9 +78,11 @@ class FeedEvent(NamedTuple):
     """The hosts that a ``NOTE`` blames, if it has evidence from all ranks."""
     cause: EventCause | None = None
     """Set for a lighthouse's ``FAILURE``, except from release f66c57f3."""
+    min_replicas: UInt63 = 0
+    """The number of replicas that the job needs for a step."""
 
 
-@optional_fields()
+@optional_fields("lighthouse_host")
 class FeedRequest(NamedTuple):
     job_id: Name
     token: Name
@@ -94,9 +96,11 @@ class FeedRequest(NamedTuple):
     is_writer: bool
     notes: Annotated[tuple[tuple[Name, FeedEvent], ...], Meta(max_length=NOTES_MAX)]
     """Notes with unique IDs, which the launcher repeats until they are acknowledged."""
+    lighthouse_host: Text = ""
+    """This launcher's host, if it runs the lighthouse."""
 
 
-@optional_fields()
+@optional_fields("server")
 class FeedAnswer(NamedTuple):
     feed: Text = ""
     """Changes with the launch and with the lighthouse. Empty if this launch has no events yet."""
@@ -112,3 +116,5 @@ class FeedAnswer(NamedTuple):
     noted: tuple[Name, ...] = ()
     uptime_s: Seconds = 0.0
     """Echoes the request, which dates an answer that was read late."""
+    server: tuple[Text, Text] | None = None
+    """The token and host of the launcher that runs this lighthouse, if any."""

@@ -35,7 +35,7 @@ class HostedReplica(NamedTuple):
     quorum_timeout_s: Seconds
 
 
-@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host")
+@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host", "last_round", "trained_rounds")
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
 
@@ -58,6 +58,10 @@ class NodeOffer(NamedTuple):
     """The token with which the node would hold the lighthouse's lease, if the job has one."""
     host: Text = ""
     """The node's host name. It is set only if the node can be excluded, and can take part in a drain."""
+    last_round: UInt63 | None = None
+    """The last round that the node was in. 0 if it is new or was evicted, and None from earlier releases."""
+    trained_rounds: UInt63 = 0
+    """The node's consecutive rounds up to ``last_round``, since its workers first reported a step."""
 
 
 class RoundNode(NamedTuple):
@@ -82,7 +86,7 @@ COLD_RETRY, DRAIN = "cold retry", "drain"
 """The *purposes* of a restart that is not a failure. As strings, any release can decode them."""
 
 
-@optional_fields()
+@optional_fields("shared_cause")
 class FailureOrigin(NamedTuple):
     """Where a failure began: on one node, or on the links between nodes."""
 
@@ -91,6 +95,8 @@ class FailureOrigin(NamedTuple):
     """The global rank on ``node`` that failed first, if it is known."""
     links: tuple[tuple[Name, Name], ...] = ()
     """The pairs of nodes that cannot exchange data."""
+    shared_cause: Text = ""
+    """Describes a failure for which no node is to blame, such as NaN weights."""
 
 
 class Exclusion(NamedTuple):
@@ -121,9 +127,18 @@ class NodeHistory(NamedTuple):
     is_script_at_fault: bool = False
     actions: tuple[tuple[UInt63, Text], ...] = ()
     """The latest decisions as numbered sentences, for the console and the report."""
+    expiries: tuple[tuple[Text, Seconds], ...] = ()
+    """The training time until each node's failures expire. The empty name stands for the script."""
 
 
-@optional_fields("purpose", "history")
+class Absence(NamedTuple):
+    """A node that dropped out of a round after something else had canceled it."""
+
+    node: Name
+    was_requested: bool
+
+
+@optional_fields("purpose", "history", "absences")
 class RoundAssignment(NamedTuple):
     id: RoundId
     restart_count: UInt63
@@ -133,6 +148,8 @@ class RoundAssignment(NamedTuple):
     purpose: Text = ""
     """The purpose for which the previous round was ended, if any."""
     history: NodeHistory | None = None
+    absences: tuple[Absence, ...] = ()
+    """Those of the previous round."""
 
 
 class RunEnd(IntEnum):
@@ -175,11 +192,13 @@ class CancelKind(IntEnum):
         return self not in (CancelKind.OTHER, CancelKind.NODE_LOST, CancelKind.NODE_LEFT)
 
 
-@optional_fields()
+@optional_fields("shared_cause")
 class CancelCause(NamedTuple):
     kind: CancelKind = CancelKind.OTHER
     node: Text = ""
     """The node that caused it, if any."""
+    shared_cause: Text = ""
+    """See ``FailureOrigin``. If it is set, ``node`` has only noticed the failure first."""
 
 
 @optional_fields(
@@ -277,7 +296,7 @@ class RoundWaiting(NamedTuple):
     missing: tuple[Name, ...]
 
 
-@optional_fields("cancel_cause", "purpose", "excluded")
+@optional_fields("cancel_cause", "purpose", "excluded", "absences")
 class RunStatus(NamedTuple):
     """A run's status. It is broadcast when it changes, and sent in reply to a ``NodeReport``."""
 
@@ -298,6 +317,8 @@ class RunStatus(NamedTuple):
     """The purpose for which ``round`` was ended, if any."""
     excluded: tuple[Exclusion, ...] = ()
     """The nodes that ``round`` has left out, or that the next round is about to."""
+    absences: tuple[Absence, ...] = ()
+    """The first ones of ``round``, in case this lighthouse exits before it forms the next."""
 
 
 class RoundFormed(NamedTuple):

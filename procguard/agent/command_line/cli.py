@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with log_output(LOG_FORMAT, level := log_level(os.environ)), launch_directory():
+            with log_output(LOG_FORMAT, level := log_level(os.environ), shared_after=1), launch_directory():
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
                     stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except ProcGuardError as error:
         print(f"procguard-run: {printable_lines(str(error))}", file=sys.stderr)
         status = code_for(error)
-    with log_output(LOG_FORMAT, level):
+    with log_output(LOG_FORMAT, level, shared_after=None if status == DONE else 0):
         console.close(status)
     if stand_in is not None:
         with log_output(LOG_FORMAT, "WARNING"):

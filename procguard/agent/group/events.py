@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from signal import SIGABRT, SIGTERM
+from collections.abc import Collection, Sequence
+from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGTERM
+from zlib import crc32
 
-from procguard.agent.group.machine import RoundCanceled
+from procguard.agent.group.machine import Outcome, OutcomeKind, RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.plan import UNLIMITED_RESTARTS
 from procguard.agent.spec import Diagnosis, ProcessFailure
 from procguard.agent.workers.hook import WorkerHook
-from procguard.agent.workers.results import RoundState, root_cause
+from procguard.agent.workers.results import RoundState, exit_code_of, root_cause
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import ReplicaGroupLost
+from procguard.process.exits import Exit
 from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import Line, counted, event_line, on_hosts, predicate
-from procguard.snapshots.server.messages import NAN_CAUSE
 from procguard.system.proc import process_name
 from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.rendezvous_messages import CancelKind
+
+CRASH_SIGNALS = (SIGKILL, SIGSEGV, SIGBUS, SIGILL, SIGFPE)
+"""Neither a stop request nor the loss of a peer makes a rank die of these."""
 
 
 class EventReporter:
@@ -39,7 +43,9 @@ class EventReporter:
         """The attempt's interruption, unless nodes may have left on request."""
         self._cancellation: RoundCanceled | None = None
         self._has_cause = self._has_lost_node = False
-        self._last_action = 0
+        self._last_action, self._straggled_s = 0, 0.0
+        self._witnessed = ""
+        """The attempt's first failure that has certainly begun on this node."""
 
     def poll(self) -> None:
         for fields in self._hook.take_errors():
@@ -48,7 +54,15 @@ class EventReporter:
                 self._console.add(error)
         with self._hangs as detector:
             step, idle_s = None if self._is_interrupted else detector.last_step, detector.idle_s
-        self._console.add(None if step is None else Stepped(step, idle_s))
+            first_step = detector.steps.first
+        self._console.add(None if step is None else Stepped(step, idle_s, first_step))
+
+    def straggled(self, summary: str, lost_s: float) -> None:
+        """``lost_s`` is the total that this node has seen."""
+        self._console.set_warning("stragglers", summary)
+        if self._console.recorder is not None and lost_s > self._straggled_s:
+            self._console.recorder.slowed(lost_s - self._straggled_s)
+            self._straggled_s = lost_s
 
     def joined(self, round_: Round) -> None:
         """Report what was done about faulty and drained nodes, even if the workers do not start again."""
@@ -62,14 +76,15 @@ class EventReporter:
     def starting(self) -> None:
         round_ = self._state.round
         if not self._state.was_spare:  # a spare has missed the attempts in between
-            for name in sorted(self._unreported.keys() - {node.name for node in round_.nodes}):
-                self._report_loss(name, f"{name} was lost: it did not rejoin the job")
+            self._report_absences(round_)
+        self._show_witnessed()
         self._is_interrupted, self._unreported = False, self._hosts()
         self._failure = self._cancellation = None
         hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
+        tag = f"{crc32(ascii((round_.nodes, round_.master_port)).encode()):08x}-"
         self._console.add(
-            Started(round_.number - 1, round_.restart_count, allowed, hosts, self._state.was_spare)
+            Started(round_.number - 1, round_.restart_count, allowed, hosts, self._state.was_spare, tag)
         )
 
     def running(self) -> None:
@@ -91,20 +106,22 @@ class EventReporter:
         hosts = sorted(
             {host for rank, host in enumerate(by_rank) if rank in culprits} or deadlock_hosts or ()
         )
-        with self._hangs as detector:
-            idle_s = detector.overdue_s if deadlock_hosts is None else detector.idle_s
+        idle_s = self._hung_s(is_deadlock=deadlock_hosts is not None)
         self._interrupt(Interrupted(text, None, hosts, is_hang=True, details=details, undetected_s=idle_s))
         self._note_culprits(culprits)
 
     def canceled(self, event: RoundCanceled) -> None:
         """Report that another node has ended the attempt."""
-        if (start := event.why.find(NAN_CAUSE)) >= 0:  # the node that saw it first is no culprit
-            self._interrupt(Interrupted(event.why[start:], None, []))
+        if event.shared_cause:  # the node that saw it first is no culprit
+            self._interrupt(Interrupted(event.shared_cause, None, []))
             return
         host, kind = self._hosts().get(event.node), event.kind
+        if host and kind is CancelKind.NODE_LOST and self._has_departed(host):
+            kind = CancelKind.NODE_LEFT
         why = event.why.replace(event.node, host) if host else event.why
-        if not self._is_interrupted:
-            self._unreported.pop(event.node, None)
+        if self._is_interrupted:
+            return
+        self._unreported.pop(event.node, None)
         self._interrupt(
             Interrupted(
                 f"the launcher on {host} stopped" if host and kind is CancelKind.NODE_LEFT else why,
@@ -113,28 +130,53 @@ class EventReporter:
                 is_failure=kind not in (CancelKind.OTHER, CancelKind.NODE_LEFT),
                 awaits_diagnosis=kind.is_worker_failure,
                 was_terminated=kind is CancelKind.WORKER_TERMINATED,
+                undetected_s=self._hung_s() if kind is CancelKind.WORKERS_HUNG else 0.0,
+                is_node_lost=kind is CancelKind.NODE_LOST,
             )
         )
+        self._has_cause |= kind is CancelKind.WORKER_KILLED
 
     def note_cancellation(self, event: RoundCanceled) -> None:
         """Call this for every cancellation, because this node's workers may have failed before it."""
         self._cancellation = event
         if event.kind is CancelKind.NODE_LOST:
-            self._report_loss(event.node, event.why)
+            if self._failure is not None:
+                self._report_loss(event.node, event.why)
         else:  # if that node does not rejoin, it has left or its workers have failed
             self._unreported.pop(event.node, None)
 
-    def failed(self) -> None:
+    def exited(self, rank: int, exit_: Exit) -> None:
+        """Call this for each worker that the launcher has not killed, also while the job stops."""
+        if -exit_code_of(exit_) in CRASH_SIGNALS:
+            hosts = [self._state.hostname]
+            self.witnessed(f"{on_hosts(f'rank {rank}', hosts)} was killed by {exit_.signal}", hosts)
+
+    def witnessed(self, text: str, hosts: Sequence[str]) -> None:
+        """Make a failure count even if a stop, a drain or a lost node is what ends the attempt."""
+        if not self._witnessed and (recorder := self._console.recorder) is not None:
+            self._witnessed = text
+            recorder.witnessed("failure", hosts, text, has_peers=self._console.has_peers)
+
+    def failed(self, secondary_ranks: Collection[int] = ()) -> None:
         """Report the first failure among this node's workers, which have all exited."""
         if self._is_interrupted or not (failures := list(self._state.failures().values())):
             return
-        first = root_cause(failures)
+        # A peer's error can be recorded before the exit of the rank that has caused it.
+        crashes = [each for each in failures if -each.exitcode in CRASH_SIGNALS and not each.ended_by_agent]
+        primary = crashes or [each for each in failures if each.rank not in secondary_ranks]
+        elsewhere = self._cancellation if not primary and self._console.recorder is not None else None
+        if elsewhere and (elsewhere.shared_cause or elsewhere.kind is not CancelKind.WORKER_FAILED):
+            self.canceled(elsewhere)
+            return
+        first = root_cause(primary or failures)
         what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
+        what = what if primary else f"lost its connection to another rank, and {what}"
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
         was_terminated = -first.exitcode in (SIGTERM, *PREEMPTION_SIGNALS) and not first.ended_by_agent
         self._interrupt(
             Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
         )
+        self._has_cause |= bool(crashes)
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
         if self._console.errors.has_printed(first.message):  # which replaces the list of all failures
             log_lines(_crash_lines(failures))
@@ -151,6 +193,38 @@ class EventReporter:
     def end(self, *, has_error_report: bool) -> None:
         self.poll()
         self._console.flush(has_error_report=has_error_report)
+        self._show_witnessed()
+
+    def concluded(self, outcome: Outcome, *, is_interrupted: bool) -> None:
+        """``is_interrupted`` means that a signal has stopped this node, but perhaps not the job."""
+        console = self._console
+        console.is_stopped = outcome.signal is not None
+        is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
+        console.has_left = is_alone and console.has_peers
+        if not self._state.was_spare:  # the workers can complete a step after an interruption
+            console.step = self._hangs.last_step or 0
+
+    def _show_witnessed(self) -> None:
+        text, self._witnessed = self._witnessed, ""
+        if text and (self._failure is None or self._failure.is_node_lost):
+            log_lines([event_line(None, f"While the workers were stopping, {text}")])
+
+    def _hung_s(self, *, is_deadlock: bool = False) -> float:
+        with self._hangs as detector:
+            # A script that reports no steps is always idle.
+            return detector.idle_s if is_deadlock or detector.last_step is not None else detector.overdue_s
+
+    def _has_departed(self, host: str) -> bool:
+        return self._console.recorder is not None and self._console.recorder.has_departed(host)
+
+    def _report_absences(self, round_: Round) -> None:
+        remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
+        if round_.nodes[round_.group_rank].name not in remaining:  # this node is the one that was missing
+            return
+        absences = dict(round_.absences)
+        for name in sorted(self._unreported.keys() - remaining):
+            if not absences.get(name, self._failure is None):
+                self._report_loss(name, f"{name} was lost: it did not rejoin the job")
 
     def _interrupt(self, event: Interrupted) -> None:
         if not self._is_interrupted:
@@ -168,10 +242,11 @@ class EventReporter:
             del self._unreported[name]
 
     def _report_loss(self, name: str, why: str) -> None:
-        if self._failure is None or name not in self._unreported:
+        if name not in self._unreported or self._has_departed(self._unreported[name]):
             return
         host = self._unreported.pop(name)
-        self._console.add(Lost(why.replace(name, host), self._failure.step, host, not self._has_cause))
+        step, is_cause = (self._failure.step, not self._has_cause) if self._failure else (None, False)
+        self._console.add(Lost(why.replace(name, host), step, host, is_cause))
         self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
 
     def _hosts(self) -> dict[str, str]:

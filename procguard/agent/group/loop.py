@@ -56,7 +56,7 @@ from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.exit_codes import DONE, FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
-from procguard.process.exits import ExitKind, Stop, StopReason
+from procguard.process.exits import ExitKind
 from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
 from procguard.wire.messages import LeaveReason
@@ -183,9 +183,7 @@ class GroupLoop:
             self._console.recorder = stack.enter_context(
                 recording(
                     str(CHECKPOINT_DIR.read(self._link.environment) or ""),
-                    is_writer=lambda: (
-                        state.round.number > 0 and state.round.group_rank == 0 and not state.was_spare
-                    ),
+                    state.is_writer
                 )
             )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
@@ -251,9 +249,7 @@ class GroupLoop:
         self._runner.output.end_round()
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
         self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
-        self._console.is_stopped = outcome.signal is not None
-        is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
-        self._console.has_left = is_alone and self._plan.max_nodes > 1
+        self._monitor.reporter.concluded(outcome, is_interrupted=is_interrupted)
         self._console.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
 
     def _result(self, outcome: Outcome) -> RunResult:
@@ -334,6 +330,8 @@ class GroupLoop:
                     status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text
                 )
                 self._step(machine.WorkerExited(worker.local_rank, exit_))
+                if not (self._runner.has_killed or self._machine.observed.is_on_trial):
+                    self._monitor.reporter.exited(worker.global_rank, exit_)
                 self._write_record()
             case Hang():
                 self._handle(self._monitor.on_hang(event, self._runner.workers))
@@ -345,7 +343,7 @@ class GroupLoop:
             case machine.WorkersStopped():
                 self._monitor.record_exits()
                 if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
-                    self._monitor.reporter.failed()
+                    self._monitor.reporter.failed(self._monitor.investigator.secondary_ranks)
                     self._protection.explain_failure()
                 self._step(event)
             case machine.Signaled():
@@ -356,6 +354,10 @@ class GroupLoop:
                 self._save_mirrors(event)
                 self._step(event)
                 self._monitor.reporter.note_cancellation(event)
+            case machine.RestartRequested():
+                self._step(event)
+                if self._machine.phase is not Phase.RUNNING or self._is_stop_requested:
+                    self._monitor.reporter.witnessed(event.why, [])
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, machine.Event):
@@ -450,9 +452,7 @@ class GroupLoop:
             case machine.AnswerRestart():
                 self._runner.snapshots.answer_restart(effect.obstacle)
             case machine.KillWorkers():
-                self._runner.workers.kill(
-                    Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
-                )
+                self._runner.kill()
             case machine.ReportFailure():
                 self._calls.report_failure(effect.text, effect.kind, effect.origin)
             case machine.RetryCold():

@@ -170,6 +170,7 @@ class RoundCanceled:
     why: str
     kind: CancelKind = CancelKind.OTHER
     node: str = ""
+    shared_cause: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -517,8 +518,9 @@ class GroupMachine:
         is_training = self.phase is Phase.RUNNING and not self.observed.is_stop_requested
         obstacle = self.restart_obstacle if is_training else ""
         if is_training and not obstacle:
-            yield ShowCancellation(RoundCanceled(why, CancelKind.WORKER_FAILED))
-            yield from self._failed(why, CancelKind.WORKER_FAILED, may_restart=True)
+            kind = CancelKind.WORKER_FAILED
+            yield ShowCancellation(RoundCanceled(why, kind, shared_cause=why))
+            yield from self._failed(why, kind, FailureOrigin(shared_cause=why), may_restart=True)
         yield AnswerRestart(obstacle)
 
     def _failed(

@@ -81,6 +81,7 @@ class WorkerMonitor:
             auto_prepare=plan.auto_prepare,
             reports_updates=bool(plan.checkpoint_dir and not plan.replicas),
         )
+        link.console.has_peers = plan.max_nodes > 1
         self.reporter = EventReporter(link.console, state, hangs, self.hook)
         self.investigator = Investigator(
             self.hook, hangs, exchange_values, state.hostname, post, events.write
@@ -117,9 +118,9 @@ class WorkerMonitor:
             if self._world:
                 self._world.check(self._state.pids)
         while not self._straggling.empty():
-            lines, summary = self._straggling.get()
+            lines, summary, lost_s = self._straggling.get()
             log_lines(event_line(self._hangs.last_step, line, STRAGGLER_HINT) for line in lines)
-            self._console.set_warning("stragglers", summary)
+            self.reporter.straggled(summary, lost_s)
 
     def on_hang(self, hang: Hang, workers: Workers) -> machine.WorkerHangs | None:
         """Handle the timeout of a single worker.
@@ -192,6 +193,7 @@ class WorkerMonitor:
         A hung worker is skipped unless it recorded an error, because its exit only shows that the agent
         killed it.
         """
+        self.liveness.flush()
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
         self.investigator.record_exits(own, self._state.finished - hung)

@@ -66,6 +66,7 @@ class WorkerRunner:
         self._stop = machine.StopWorkers("")
         self._kill_at = -inf
         """The monotonic time at which a stop in progress escalates to SIGKILL."""
+        self._killed_at = inf
 
     def _close_snapshots(self) -> None:
         self.snapshots.close()
@@ -106,6 +107,7 @@ class WorkerRunner:
         """Flush the previous round's output, and assign the workers their ranks and log files."""
         self.output.end_round()
         self.snapshots.has_begun_resume = False
+        self._killed_at = inf
         self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
         with self._events.duration("ASSIGN_WORKER_RANKS"):
             self._state.begin(round_, self.preparation.files(round_))
@@ -153,9 +155,19 @@ class WorkerRunner:
         self._stop, now = stop, time.monotonic()
         if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
             self._kill_at = now + timeout_s
+        self._killed_at = min(self._killed_at, now + timeout_s)
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
+
+    def kill(self) -> None:
+        self._killed_at = time.monotonic()
+        self.workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
+
+    @property
+    def has_killed(self) -> bool:
+        """Whether a worker's SIGKILL in this round may have come from the launcher."""
+        return time.monotonic() >= self._killed_at
 
     def describe_pending_stop(self) -> str:
         """Describe the workers that have yet to exit. Return "" if no stop is in progress."""

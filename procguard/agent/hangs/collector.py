@@ -66,6 +66,11 @@ class Collector:
     def has_succeeded(self) -> bool:
         return self._is_final and all(state.has_succeeded for state in self._states.values())
 
+    @property
+    def secondary_ranks(self) -> set[int]:
+        """This node's global ranks that have only lost their connection to a peer."""
+        return {state.rank for state in self._states.values() if state.lost_peer}
+
     def publish_states(self) -> None:
         self._exchange()
 

@@ -128,6 +128,11 @@ class Investigator:
             self._collector.record_exits(failures, succeeded)
             self._thread.call(self._collector.publish_states)
 
+    @property
+    def secondary_ranks(self) -> set[int]:
+        """Valid after ``record_exits``. See ``Collector``."""
+        return self._collector.secondary_ranks if self._collector else set()
+
     def lacks_culprit(self) -> bool:
         """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds."""
         earlier, collector = self._previous_cause, self._collector

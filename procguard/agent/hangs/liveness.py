@@ -13,6 +13,7 @@ import select
 import threading
 import time
 from collections.abc import Callable, Mapping
+from concurrent import futures
 from contextlib import ExitStack, closing, suppress
 from math import inf
 from pathlib import Path
@@ -38,6 +39,7 @@ _log = logging.getLogger(__name__)
 
 ENABLED_VARIABLE, FILE_VARIABLE = "TORCHELASTIC_ENABLE_FILE_TIMER", "TORCHELASTIC_TIMER_FILE"
 READ_BYTES = 1 << 16
+FLUSH_TIMEOUT_S = 1.0
 
 
 class Hang(NamedTuple):
@@ -132,6 +134,16 @@ class Liveness:
         """Discard the previous workers' timers. Call this before starting or restarting the workers."""
         if self._loop:
             self._loop.call_soon(self._timers.clear)
+
+    def flush(self) -> None:
+        """Wait for the reports that the workers sent just before they exited."""
+
+        def read(done: futures.Future[bool]) -> None:
+            self._read_socket()
+            done.set_result(True)
+
+        if self._loop:
+            futures.wait([self._loop.submit(read)], FLUSH_TIMEOUT_S)
 
     def check(self, pids: Mapping[int, int]) -> None:
         """Record that the agent is responsive, and check its running workers for uninterruptible sleep.

@@ -22,6 +22,8 @@ class Steps:
         self._allow_rollback = allow_rollback
         self.last: dict[int, int] = {}
         """The last step that each worker reported in this round, by PID."""
+        self.first: int | None = None
+        """The first step that was reported in this round."""
         self.high_water_mark = -1
         self._has_advanced = False
         self._pids_with_timers: set[int] = set()
@@ -31,6 +33,7 @@ class Steps:
     def report(self, pid: int, step: int) -> bool:
         """Record a step. Return whether it is higher than the last step of every worker on this node."""
         is_new = step > max(self.last.values(), default=-1)
+        self.first = self.first if self.last else step
         self.last[pid] = step
         if step > self.high_water_mark:
             self.high_water_mark, self._has_advanced = step, True

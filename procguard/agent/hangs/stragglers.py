@@ -67,6 +67,8 @@ class StragglerMachine:
 
     def __init__(self) -> None:
         self._accounts: dict[str, _Account] = {}
+        self.lost_s = 0.0
+        """The cost to the job. Ranks that are slow at the same time cost only as much as the slowest."""
         self._current: set[str] = set()
         self._window_times: deque[float] = deque(maxlen=2 * HORIZONS[-1])
 
@@ -89,6 +91,7 @@ class StragglerMachine:
         self._window_times.append(window_s)
         by_name = {f"rank {load.rank} on {load.host}": load for load in loads}
         found, lines = self._find(by_name), []
+        added_s = 0.0
         for name, (cost, windows) in found.items():
             if name not in self._accounts:
                 lines.append(
@@ -97,9 +100,11 @@ class StragglerMachine:
             account = self._accounts.setdefault(name, _Account())
             slow_s = min(now - account.until, median(self._window_times) * self._slow_windows(windows))
             account.lost_s += cost * slow_s
+            added_s = max(added_s, cost * slow_s)
             account.slow_s += slow_s
             account.until = now
         self._current = set(found)
+        self.lost_s += added_s
         return lines
 
     def _slow_windows(self, horizon: int) -> int:

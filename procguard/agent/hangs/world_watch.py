@@ -45,6 +45,7 @@ class Straggling(NamedTuple):
 
     lines: list[str]
     summary: str
+    lost_s: float = 0.0
 
 
 class _Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -186,7 +187,7 @@ class WorldWatch:
         watch.withdraw_sample()
         if status.step is not None and (window := watch.end_window(status.step)):
             lines = self._stragglers.observe(*window, time.monotonic())
-            self._on_straggling(Straggling(lines, self._stragglers.summary))
+            self._on_straggling(Straggling(lines, self._stragglers.summary, self._stragglers.lost_s))
 
     def _report(self, round_: Round, deadlock: Deadlock, before: WorldStatus) -> None:
         with self._hangs as detector:

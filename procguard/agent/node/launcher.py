@@ -71,7 +71,7 @@ def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
 def _run_with_external_lighthouse(plan: JobPlan, console: LaunchConsole, address: Address) -> int:
     connect = partial(ZmqMemberTransport, address.host, address.port, _load_keys(plan))
     with recording(plan.checkpoint_dir, is_writer=lambda: plan.node_rank == 0) as recorder:
-        recorder.follow(connect, plan.run_id)
+        recorder.follow(connect, plan.run_id, is_external=True)
         console.recorder = recorder
         _print_first_line(plan, console, address, is_serving=False)
         code = _run_groups(plan, console, address, None)

@@ -84,6 +84,7 @@ class NodeLoop:
         self._threads: dict[str, GroupThread] = {}
         """The latest run of each group's agent."""
         assert self._console.recorder is not None
+        self._console.has_peers = plan.max_nodes > 1
         self._group_console = GroupConsole(self._console, self._console.recorder, self._placements.keys())
         self._processes = stack.enter_context(ProcessManager())
         stack.callback(self._stop_groups)
@@ -111,7 +112,7 @@ class NodeLoop:
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
 
     def _finish(self, effect: machine.Exit) -> int:
-        self._console.step, self._console.has_left = self._machine.outcome.step, effect.has_left
+        self._console.step, self._console.has_left = self._machine.final_step, effect.has_left
         self._console.is_stopped |= effect.code == STOPPED
         steps = [thread.link.console.relaunch_step for thread in self._threads.values()]
         if steps and None not in steps:  # one replica's checkpoint serves them all

@@ -225,6 +225,13 @@ class NodeMachine:
         return (self._last_known.record if self._last_known else None) or OutcomeView()
 
     @property
+    def final_step(self) -> int:
+        """A lighthouse that is lost near the end has not reported the steps that this node has finished."""
+        departures = [group.status.departure for group in self._groups.values()]
+        finished = [each.step for each in departures if each and each.reason is LeaveReason.FINISHED]
+        return max([self.outcome.step, *finished])
+
+    @property
     def held_step(self) -> int:
         """The newest step of a running replica whose whole state is on this node."""
         running = [each.status.step or 0 for each in self._groups.values() if each.state is _State.RUNNING]

@@ -94,6 +94,11 @@ class RoundState:
         """Record the Unix time at which the agent began to terminate the workers."""
         self._stop_began_at = min(self._stop_began_at, at)
 
+    def is_writer(self) -> bool:
+        """Return whether this node stores the report, because it has seen the most of the launch."""
+        round_ = self.round
+        return round_.number > 0 and round_.group_rank == round_.senior_rank and not self.was_spare
+
     @property
     def pids(self) -> dict[int, int]:
         """The PIDs of the running workers, by local rank."""

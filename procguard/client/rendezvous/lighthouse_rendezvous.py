@@ -125,6 +125,7 @@ class LighthouseRendezvous:
         self._port: ReservedPort | None = None
         self._has_left = False
         self._spare_at = 0.0
+        self._last_round = self._trained_rounds = 0
         self._error: Exception | None = None
         self._is_ready = False
         self._supports_exchange: bool | None = None
@@ -149,6 +150,7 @@ class LighthouseRendezvous:
             self._rejoin_if_evicted()
             self._membership.await_listener(LISTENER_TIMEOUT_S)
             with self._changed:
+                offer = offer._replace(last_round=self._last_round, trained_rounds=self._trained_rounds)
                 self._session.request_round(offer, time.monotonic())
                 self._session.last_received_at = time.monotonic()
                 self._session_thread.wake()
@@ -160,6 +162,8 @@ class LighthouseRendezvous:
                         self._changed.wait(POLL_INTERVAL_S)
                 if self._session.assignment is not None:
                     joined = _round_for_node(self._options.name, self._session.assignment)
+                    joined = joined._replace(absences=tuple(self._session.absences.items()))
+                    self._count_round(joined.number)
                     fixed_host, has_node_0 = self._fixed_host(), not joined.nodes[0].node_rank
                     if fixed_host and has_node_0:
                         joined = joined._replace(master_addr=fixed_host)
@@ -223,6 +227,7 @@ class LighthouseRendezvous:
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         with self._changed:
+            self._trained_rounds = self._trained_rounds or int(step > 0)
             self._session.record_steps(step, mirrored_step, is_saved=is_saved)
 
     @property
@@ -364,6 +369,10 @@ class LighthouseRendezvous:
                 self._session.record_eviction(incarnation, cause)
             self._session_thread.wake()
 
+    def _count_round(self, number: int) -> None:
+        continues = self._trained_rounds and number == self._last_round + 1
+        self._last_round, self._trained_rounds = number, self._trained_rounds + 1 if continues else 0
+
     def _fixed_host(self) -> str:
         """Return node 0's host from the command line. After a takeover, a new node 0 may be anywhere."""
         fixed = self._options.fixed_address
@@ -412,6 +421,7 @@ class LighthouseRendezvous:
                 raise
             raise self._error from None  # it explains why the lighthouse is gone
         with self._changed:
+            self._last_round = 0
             self._session.rejoined(self._membership.token, self._membership.incarnation)
         if self._has_left:  # another thread called leave() during the rejoin
             self._membership.leave(step=0)
@@ -462,6 +472,8 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
     rank = next(index for index, node in enumerate(nodes) if node.name == name)
     master, history = formed.nodes[0].offer, formed.history or NodeHistory()
     excluded = tuple(each.node for each in history.excluded)
+    previous = formed.id.number - 1
+    seniority = [n.offer.trained_rounds if n.offer.last_round == previous else 0 for n in formed.nodes]
     return Round(
         formed.id.number,
         formed.restart_count,
@@ -472,4 +484,6 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
         formed.purpose,
         excluded,
         history.actions,
+        new_nodes=tuple(n.name for n in formed.nodes if n.offer.last_round not in (None, previous)),
+        senior_rank=seniority.index(max(seniority)),
     )

@@ -40,6 +40,12 @@ class Round(NamedTuple):
     """The live nodes that were left out, because they are faulty or drained."""
     actions: tuple[tuple[int, str], ...] = ()
     """The run's latest decisions about such nodes, as numbered sentences."""
+    absences: tuple[tuple[str, bool], ...] = ()
+    """The nodes that dropped out after the previous round was canceled, and whether that was on request."""
+    new_nodes: tuple[str, ...] = ()
+    """The nodes that were not in the previous round to its end, even if one with their name was."""
+    senior_rank: int = 0
+    """The group rank of the node that has trained for the most consecutive rounds."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""

@@ -59,6 +59,9 @@ class NodeSession:
         self.round: RoundAssignment | None = None
         """The last round that this node was in."""
         self.status: RunStatus | None = None
+        self.absences: dict[str, bool] = {}
+        """For the nodes that dropped out of the round before ``round``, whether that was on request."""
+        self._next_absences: dict[str, bool] = {}
         self.rejection: Rejected | None = None
         """Set if the lighthouse rejected the current report."""
         self.first_rejected_at = inf
@@ -248,6 +251,8 @@ class NodeSession:
     def _on_round_formed(self, formed: RoundFormed) -> None:
         own_entry = self.name, self._report.incarnation, self._report.serial
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
+            if formed.round != self.round:
+                self.absences, self._next_absences = dict(formed.round.absences) | self._next_absences, {}
             self.round = formed.round
             self._report = self._report._replace(
                 round=formed.round.id.number, offer=None, purpose="", origin=None, has_handed_over=False
@@ -258,6 +263,9 @@ class NodeSession:
             return
         answers = max(status.answers, self.status.answers if self.status else 0)
         self.status = status._replace(answers=answers)
+        if self.round is not None and status.round == self.round.id:
+            # A later lighthouse knows only that these nodes are missing.
+            self._next_absences = dict(status.absences) | self._next_absences
         is_forgotten = self.round is not None and status.round < self.round.id
         claim = self.round if is_forgotten else None
         if claim is not None and self._report.claim is None:

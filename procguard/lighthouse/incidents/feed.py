@@ -42,6 +42,7 @@ class Feed:
         self._keeps_commit = True
         self._began_at = self._active_at = self._writer_at = now
         self._writer = ""
+        self._server: tuple[str, str] | None = None
         self._noted: deque[str] = deque(maxlen=PAGE_MAX)
 
     def add(self, event: FeedEvent, now: float) -> None:
@@ -69,6 +70,8 @@ class Feed:
         if request.feed != name and now - self._active_at > request.uptime_s:
             return FeedAnswer(uptime_s=request.uptime_s)
         self.add_notes(request, now)
+        if request.lighthouse_host:
+            self._server = request.token, request.lighthouse_host
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S
         if request.can_write and (request.is_writer or is_free):
             self._writer, self._writer_at = request.token, now
@@ -85,4 +88,5 @@ class Feed:
             self._writer,
             tuple([key for key, _ in request.notes]),
             request.uptime_s,
+            server=self._server,
         )

@@ -132,7 +132,8 @@ def _event(kind: EventKind, job: Job, member: Member | None, text: str, seconds:
     name = member.replica_id if member else ""
     hosts = sorted({slot.process.host for slot in member.slots.values()})[:HOSTS_MAX] if member else ()
     line = _own_frame(stall.stack) if stall and stall.stack_replica_id == name else ""
-    return FeedEvent(kind, progress.step, name, (*hosts,), text, line, max(0.0, seconds), progress.full_size)
+    event = FeedEvent(kind, progress.step, name, (*hosts,), text, line, max(0.0, seconds), progress.full_size)
+    return event._replace(min_replicas=job.min_replicas)
 
 
 def _own_frame(stack: str) -> str:

@@ -9,6 +9,7 @@ An exclusion for failures is a *trial*. If the same rank fails next on another n
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from procguard.lighthouse.health.attribution import smallest_cover
@@ -18,6 +19,9 @@ from procguard.wire.messages import clipped
 from procguard.wire.rendezvous_messages import Exclusion, FailureOrigin, NodeHistory, RoundAssignment, Trial
 
 FAILURES_MAX = 2
+EXPIRY_S = 24 * 3600.0
+"""The training time after which a node without a new failure, or the script, is no longer suspected."""
+_SCRIPT = ""
 LINKS_MAX, ACTIONS_MAX = 1_000, 5
 
 
@@ -55,7 +59,7 @@ class BadNodes:
 
     def plan(self, ready: Mapping[str, str], min_nodes: int, *, has_failed: bool) -> NodeHistory:
         """Return the history if a round formed now. ``ready`` has the host of each node that could join."""
-        history = self._with_failure(ready) if has_failed else self._history
+        history = self._with_failure(ready) if has_failed else self._aged()
         unwanted: dict[str, Exclusion] = {}
         for each in self._unwanted(history, ready) if self.is_supported else ():
             if each.node in ready:
@@ -77,27 +81,40 @@ class BadNodes:
             links=tuple(link for link in planned.links if outside.intersection(link))[-LINKS_MAX:],
             drained=tuple(each for each in planned.drained if each.node in outside),
             trial=trial,
+            expiries=tuple(each for each in planned.expiries if each[0] in live or each[0] == _SCRIPT),
         )
-        for text in self._describe(planned, members, live):
+        for text in self._describe(planned, members, _labels(live)):
             history = _with_action(history, text)
         return None if history == NodeHistory() else history
 
+    def _aged(self) -> NodeHistory:
+        history = self._history
+        left = {name: left_s - self.ran_s for name, left_s in history.expiries if left_s > self.ran_s}
+        return history._replace(
+            failures=tuple(name for name in history.failures if name in left),
+            is_script_at_fault=_SCRIPT in left,
+            expiries=tuple(left.items()),
+        )
+
     def _with_failure(self, ready: Mapping[str, str]) -> NodeHistory:
-        history, origin, trial = self._history, self._origin, self._history.trial
+        history, origin, trial = self._aged(), self._origin, self._history.trial
         if origin is not None and origin.links:
             return history._replace(links=(*history.links, *origin.links))
         if origin is None or history.is_script_at_fault:
             return history
         if trial and trial.rank == origin.rank and trial.node != origin.node and self.ran_s <= trial.length_s:
-            first = ready.get(trial.node) or trial.node
+            labels = _labels({**self._hosts, **ready})
+            first = labels.get(trial.node, trial.node)
+            history = history._replace(expiries=((_SCRIPT, EXPIRY_S),))
             return _with_action(
                 history._replace(failures=(), trial=None, is_script_at_fault=True),
-                f"The failure followed rank {trial.rank} from {first} to {self._hosts[origin.node]}, so the "
+                f"The failure followed rank {trial.rank} from {first} to {labels[origin.node]}, so the "
                 f"script or its data causes it. Cleared {first}, and stopped replacing nodes after crashes",
             )
         if history.failures.count(origin.node) < FAILURES_MAX:
             history = history._replace(failures=(*history.failures, origin.node))
-        return history._replace(trial=None)
+        expiries = dict(history.expiries) | {origin.node: EXPIRY_S}
+        return history._replace(trial=None, expiries=tuple(expiries.items()))
 
     def _unwanted(self, history: NodeHistory, ready: Mapping[str, str]) -> Iterator[Exclusion]:
         """Yield the most certain case first, because there may be too few replacements for all."""
@@ -107,7 +124,8 @@ class BadNodes:
         # In a tie, choose a node that is out already, then one with failures, then the highest rank.
         order = [*sorted(self._hosts, key=history.failures.count), *sorted(ready.keys() - self._hosts.keys())]
         for name in smallest_cover(links, order):
-            peers = sorted({ready[a if b == name else b] for a, b in links if name in (a, b)})
+            labels = _labels(ready)
+            peers = sorted({labels[a if b == name else b] for a, b in links if name in (a, b)})
             yield Exclusion(name, clipped(f"it cannot exchange data with {join_names(peers)}"))
         for name in reversed(order):
             if history.failures.count(name) >= FAILURES_MAX:
@@ -125,6 +143,12 @@ class BadNodes:
                 yield f"Continued without {live[name]}, because {reason}"
         for name in returned:
             yield f"Took {live[name]} back into the job"
+
+
+def _labels(hosts: Mapping[str, str]) -> dict[str, str]:
+    """Return what to call each node: its host, unless other nodes run there too."""
+    counts = Counter(hosts.values())
+    return {name: host if host and counts[host] == 1 else name for name, host in hosts.items()}
 
 
 def _with_action(history: NodeHistory, text: str) -> NodeHistory:

@@ -21,6 +21,7 @@ from procguard.lighthouse.rendezvous.store import Store
 from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection
 from procguard.wire.rendezvous_messages import (
     DRAIN,
+    Absence,
     CancelCause,
     CancelKind,
     Finish,
@@ -37,6 +38,8 @@ from procguard.wire.rendezvous_messages import (
     RunStatus,
 )
 
+STATUS_ABSENCES_MAX = 8
+"""Each one causes a broadcast, and all nodes may be leaving."""
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 """The status when no node is waiting. Its reason, ``GOES_ON``, means that the current round continues."""
@@ -93,6 +96,7 @@ class Run:
         """Why the current round was canceled, or empty if it is still running."""
         self._cancel_cause = CancelCause()
         self._purpose = ""
+        self._absences: dict[str, Absence] = {}
         self.finished: dict[str, Finish] = {}
         """The nodes whose workers succeeded in the current round, including nodes that have since left."""
         self.failure = ""
@@ -166,6 +170,8 @@ class Run:
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
             self.failure = f"workers failed on {name}: {report.failure}"
             self.cancel_round(self.failure, report.failure_kind, name)
+            if report.origin:
+                self._cancel_cause = self._cancel_cause._replace(shared_cause=report.origin.shared_cause)
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
         node.offer, node.can_restart = report.offer, report.finish is not Finish.FINAL
@@ -193,6 +199,7 @@ class Run:
         self._cancel_cause, self._purpose = CancelCause(), ""
         self._bad_nodes, self._running_since = BadNodes(round), None
         self.finished.clear()
+        self._absences.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
         self._highest_round_number = max(self._highest_round_number, round.id.number)
@@ -302,6 +309,8 @@ class Run:
         has_left = cause and cause.kind is CauseKind.LEFT and cause.leave_reason is not LeaveReason.FAILED
         kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
         self.cancel_round(f"{name} was lost: {why}", kind, name)
+        if name != self._cancel_cause.node or self._cancel_cause.kind.is_worker_failure:
+            self._absences.setdefault(name, Absence(name, bool(has_left)))
 
     def _check_restart_is_possible(self, live_count: int) -> None:
         finished = sum(not node.can_restart for node in self.nodes.values())
@@ -339,7 +348,8 @@ class Run:
         )
         self.restart_count += bool(self.failure)
         round_id = RoundId(epoch, self._highest_round_number + 1)
-        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose, history)
+        absences = tuple(self._absences.values())
+        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose, history, absences)
         self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
@@ -400,6 +410,7 @@ class Run:
             self._cancel_cause,
             self._purpose,
             self._bad_nodes.excluded,
+            tuple(self._absences.values())[:STATUS_ABSENCES_MAX],
         )
 
     def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:

@@ -17,6 +17,8 @@ class Started(NamedTuple):
     hosts: list[str]
     was_spare: bool = False
     """Whether this node has missed the previous attempt, and so does not know why it ended."""
+    tag: str = ""
+    """The same on all nodes. It tells the attempt from those of other launches."""
 
 
 class Stepped(NamedTuple):
@@ -24,6 +26,8 @@ class Stepped(NamedTuple):
 
     step: int
     idle_s: float = 0.0
+    first_step: int | None = None
+    """The attempt's first step, because several steps can pass between two events."""
 
 
 class Interrupted(NamedTuple):
@@ -47,6 +51,7 @@ class Interrupted(NamedTuple):
     details: str = ""
     undetected_s: float = 0.0
     was_terminated: bool = False
+    is_node_lost: bool = False
 
 
 class Lost(NamedTuple):

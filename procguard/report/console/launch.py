@@ -44,6 +44,8 @@ class LaunchConsole:
         """Whether the job or this node was stopped on request."""
         self.has_left = False
         """Whether this node is exiting on its own, so that the job may continue."""
+        self.has_peers = False
+        """Whether the job can have other nodes."""
         self.step = self.failures = 0
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
@@ -100,6 +102,9 @@ class LaunchConsole:
             self.is_stopped = True
             name = signal_name(signal_as_sent(signal_number))
             self.closing_remarks.append(f"Received {name} on {socket.gethostname()}")
+            if self.recorder is not None:
+                cause = f"left after receiving {name}"
+                self.recorder.witnessed("departure", [socket.gethostname()], cause, has_peers=self.has_peers)
 
     def excuse_termination(self) -> None:
         """Call this on a stop signal, which a scheduler may have sent to the workers a moment earlier."""
@@ -113,6 +118,8 @@ class LaunchConsole:
         if recorder is not None:
             if self.has_left and self.is_stopped:
                 recorder.left()
+            has_job_stopped = self._outcome(exit_code) == "stopped" and not self.has_left
+            recorder.set_final_step(self.step, self.relaunch_step if has_job_stopped else None)
             self._summary = recorder.finish(self._outcome(exit_code), awaits_writer=not self.has_left)
 
     def close(self, exit_code: int) -> None:
@@ -120,9 +127,11 @@ class LaunchConsole:
         if self._opened_at is None:
             return
         summary, outcome = self._summary, self._outcome(exit_code)
-        step, duration_s = self.step or (summary.step if summary else 0), time.monotonic() - self._opened_at
+        step, duration_s = summary.step if summary else self.step, time.monotonic() - self._opened_at
         remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
-        remarks += self._warnings.values()
+        # The record has what a former spare has missed, and what is newer than an excluded node's warnings.
+        warnings = self._warnings | dict(summary.warnings if summary else ())
+        remarks += [warnings[topic] for topic in sorted(warnings)]
         has_left = self.has_left and outcome != "finished"
         # The writer adds the figures so far, because all other nodes may be leaving as well.
         if has_left and not (outcome == "stopped" and summary and summary.is_stored):
@@ -140,7 +149,9 @@ class LaunchConsole:
             remarks.insert(0, f"These figures cover only this launch{repeats}")
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
-        if outcome == "stopped" and self.relaunch_step is not None and not has_left:
+        if summary and summary.steps_unsaved:
+            remarks.insert(0, f"Training had reached step {step + summary.steps_unsaved}, which was not saved")
+        elif outcome == "stopped" and self.relaunch_step is not None and not has_left:
             remarks.insert(
                 0, f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
             )
@@ -154,18 +165,20 @@ class LaunchConsole:
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
     match event:
         case Started():
-            recorder.started(event.attempt, event.hosts, was_spare=event.was_spare)
+            recorder.started(event.attempt, event.hosts, was_spare=event.was_spare, tag=event.tag)
         case Stepped():
-            recorder.stepped(event.step, event.idle_s)
+            recorder.stepped(event.step, event.idle_s, event.first_step)
         case Interrupted() if event.is_failure or event.hosts:
             kind = EventKind.FAILURE if event.is_failure else EventKind.DEPARTURE
             cause = EventCause.RANK_TERMINATED if event.was_terminated else EventCause.OTHER
+            cause = EventCause.UNSEEN if event.is_node_lost else cause
             ending = described(kind, "", event.hosts, event.text)
             recorder.ended(ending._replace(seconds=event.undetected_s, cause=cause))
         case Lost() if event.is_cause:
             origin = described(EventKind.FAILURE_ORIGIN, "", [event.host], event.text)
             recorder.ended(origin._replace(cause=EventCause.UNSEEN))
         case Lost():
-            recorder.ended(described(EventKind.FAILURE, "", [event.host], event.text))
+            loss = described(EventKind.FAILURE, "", [event.host], event.text)
+            recorder.ended(loss._replace(cause=EventCause.UNSEEN))
         case Diagnosed() if event.text:
             recorder.explain("", event.text, culprits=event.hosts)

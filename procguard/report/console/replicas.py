@@ -186,7 +186,7 @@ class ReplicaLines:
             if is_ending and is_departure and not has_failed:
                 continue  # the last line states the stop
             self.failures += has_failed
-            continues = bool(entry.incident and entry.incident.remaining and not is_ending)
+            continues = bool(entry.incident and _can_train(entry.incident) and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
             has_raised = entry.has_error_line or entry.replica in self._raised
             if continues or not (has_raised or self._repeats_error(entry.incident)):
@@ -221,10 +221,16 @@ class ReplicaLines:
                 else predicate(incident.cause)
             )
         effect = "" if is_ending else "Training waits for a replica"
-        if incident.remaining and not is_ending:
+        if _can_train(incident) and not is_ending:
             effect = f"Training continues on {incident.remaining} of {incident.replicas} replicas"
+        elif incident.remaining and not is_ending:
+            effect = f"Training waits, because it needs {incident.min_replicas} replicas"
         sequel = entry.sequel if entry.sequel != _RESTARTING else ""
         return event_line(incident.step, f"{subject} {self._errors.shorten(what)}", sequel, effect)
+
+
+def _can_train(incident: Incident) -> bool:
+    return incident.remaining >= max(1, incident.min_replicas)
 
 
 def _recovery_line(incident: Incident) -> Line:

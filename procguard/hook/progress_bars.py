@@ -1,0 +1,18 @@
+"""Tells the launcher on which streams this worker draws tqdm bars. See ``system.line_start``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+
+def mark_streams() -> None:
+    """Call this periodically."""
+    # The script's threads can change the bars at any time, and a bar can write to any object.
+    with suppress(Exception):
+        directory = os.environ["PROCGUARD_LAUNCH_DIRECTORY"]
+        for bar in list(sys.modules["tqdm.std"].tqdm._instances):
+            with suppress(Exception):
+                path = f"{directory}/{os.fstat(bar.fp.fileno()).st_ino}.bar"
+                os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))

@@ -1,0 +1,74 @@
+"""Corrects a record with what a launcher learns outside the launch's sequence of events. Does no I/O."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from procguard.report.accounting import count_failure, retract_failure, roll_back
+from procguard.report.history import add_point
+from procguard.report.record import INCIDENTS_MAX, Incident, LaunchRecord, NodeEvent, Pause
+from procguard.wire.feed_messages import EventCause
+
+_INFERRED = (EventCause.UNSEEN, EventCause.NOT_BACK)
+
+
+def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) -> None:
+    """Can be repeated. A failure waits for the end of its attempt, which usually reports it too."""
+    if event.kind == "departure":
+        _excuse_loss(record, event)
+    elif is_final or event.attempt != record.attempt:
+        _add_failure(record, event)
+
+
+def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
+    """A launcher that has left on request was not lost, although it is missing."""
+    own = [nth for nth, each in enumerate(record.incidents) if each.hosts == event.hosts]
+    for nth in own:
+        each = record.incidents[nth]
+        is_during = each.at >= event.launched_at and (each.back_s is None or event.at <= each.at + each.back_s)
+        if is_during:
+            if each.kind == "failure" and each.cause_kind in _INFERRED:
+                retract_failure(record, each.hosts)
+                record.incidents[nth] = replace(each, kind="departure", cause=event.cause, root_cause="")
+            return  # a later incident is that of the host's next launcher
+
+
+def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
+    endings = [each for each in record.incidents if each.ends(event.attempt)]
+    for each in endings:
+        if each.kind == "failure" and (each.cause_kind not in _INFERRED or each.hosts == event.hosts):
+            return
+    if len(record.incidents) >= INCIDENTS_MAX and event.at < record.incidents[0].at:
+        return  # it is counted, but no longer listed
+    failure = Incident(f"{event.attempt}/node", "failure", event.at, event.step, "", event.hosts, event.cause)
+    if endings:
+        first = endings[0]
+        failure = replace(failure, at=first.at, back_s=first.back_s, back_step=first.back_step)
+        failure = replace(failure, lost_s=first.lost_s, steps_lost=first.steps_lost)
+    if record.pause is not None and failure.back_s is None:
+        record.pause.keys.add(failure.key)
+    position = record.incidents.index(endings[-1]) + 1 if endings else len(record.incidents)
+    record.incidents.insert(position, failure)
+    del record.incidents[:-INCIDENTS_MAX]
+    count_failure(record, failure.hosts)
+
+
+def add_straggling(record: LaunchRecord, seconds: float) -> None:
+    """Count time as lost that the ranks have spent waiting for a slow one."""
+    seconds = min(seconds, record.productive_s)
+    record.productive_s -= seconds
+    record.lost_s["stragglers"] = record.lost_s.get("stragglers", 0.0) + seconds
+
+
+def set_final_step(record: LaunchRecord, reached: int, saved: int | None, at: float) -> None:
+    """Add the steps that no event has reported, and count those beyond ``saved`` as lost."""
+    if reached > record.step:
+        record.step = reached
+        add_point(record.history, at, reached)
+    if saved is not None and saved < record.step:
+        keys = {each.key for each in record.incidents if each.back_s is None}
+        record.steps_unsaved = record.step - saved
+        roll_back(record, Pause(at, keys=keys), record.step, record.steps_unsaved)
+        add_point(record.history, at, record.step)
+        add_point(record.history, at, saved)
+        record.step = saved
