@@ -217,6 +217,27 @@ class Recorder:
         with self._lock:
             self._facts |= fields
 
+    def amend_facts(self) -> None:
+        """Store the facts that were set after ``finish``, such as the launcher's own last checkpoint.
+
+        Blocks, and raises ``OSError``.
+        """
+        if not self._is_writing or self._final is None or self._final.facts == self.facts:
+            return
+        storage = storage_at(locate(self._directory()), store.RETRY_S)
+        stored = store.read_launch(storage, self._name)
+        if stored is not None and stored.updated_at == self._final.updated_at:  # no node has continued it
+            self._final = replace(self._final, facts=self.facts)
+            names = [name for name in store.launch_names(storage) if name != self._name]
+            report = build_report(self._directory(), [*map(self._earlier.get, names), self._final])
+            storage.put(store.page_name(storage), render_page(report).encode())
+            self._amend_final()
+
+    @property
+    def directory(self) -> str:
+        """The checkpoint directory, or an empty string while it is unknown."""
+        return self._directory()
+
     @property
     def facts(self) -> Facts:
         with self._lock:

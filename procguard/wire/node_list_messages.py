@@ -26,7 +26,7 @@ class Presence(IntEnum):
     """The sender is exiting because its script failed, which would also happen on a spare."""
 
 
-@optional_fields("step")
+@optional_fields("step", "stop_request")
 class NodeListRequest(NamedTuple):
     """A launcher's full state, which it repeats twice per second."""
 
@@ -58,6 +58,8 @@ class NodeListRequest(NamedTuple):
     """The job's maximum size, if only ``command`` can show that the launcher belongs to it. Otherwise 0."""
     step: UInt63 = 0
     """The newest step of a replica that is running, entirely on the launcher's node."""
+    stop_request: Text = ""
+    """From the owner: the operator who has asked it to stop all launchers, and the reason."""
 
 
 @optional_fields("predecessor", "predecessor_silent_s")
@@ -77,7 +79,7 @@ class LeaseUpdate(NamedTuple):
     """The time since that launcher's last record or answer."""
 
 
-@optional_fields("is_other_job", "stop_request")
+@optional_fields("is_other_job", "stop_request", "nodes", "spares")
 class NodeListAnswer(NamedTuple):
     epoch: UInt63
     owner: Text
@@ -104,3 +106,6 @@ class NodeListAnswer(NamedTuple):
     """Whether the ``problem`` is that the launcher may belong to another job."""
     stop_request: Text = ""
     """If all launchers must stop, the operator who has requested that, and the reason."""
+    nodes: tuple[Text, ...] = ()
+    spares: tuple[Text, ...] = ()
+    """The hosts of the responsive launchers with and without a rank. Only the owner receives them."""

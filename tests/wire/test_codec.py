@@ -492,7 +492,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
         FeedEvent: {"cause": None},
-        NodeListAnswer: {"is_other_job": False, "stop_request": ""},
+        NodeListAnswer: {"is_other_job": False, "stop_request": "", "nodes": (), "spares": ()},
         LaunchStatus: {"remarks": ()},
         **{kind: {"sender": ""} for kind in (wire.Kill, wire.Drain)},
         NodeReport: {
@@ -518,7 +518,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},
         Departure: {"is_main": None},
-        NodeListRequest: {"step": 0},
+        NodeListRequest: {"step": 0, "stop_request": ""},
         GroupReport: {"is_signaled": False},
         wire.Obituary: {"step": 0},
         wire.Directive: {"loss": "", "observers": ()},
