@@ -37,6 +37,7 @@ PURE = {
     "arrays.dtensors",
     "report.accounting",
     "report.corrections",
+    "report.facts",
     "report.history",
     "report.journal",
     "report.record",

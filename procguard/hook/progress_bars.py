@@ -1,4 +1,4 @@
-"""Tells the launcher on which streams this worker draws tqdm bars. See ``system.line_start``."""
+"""Tells the launcher on which streams this worker draws tqdm bars. See ``system.logs``."""
 
 from __future__ import annotations
 

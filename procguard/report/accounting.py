@@ -352,7 +352,9 @@ def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | N
     name, member = event.replica, record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
         if member is not None:
-            return event._replace(hosts=_lost_hosts(record, name, member), text=LOST_UNSEEN, cause=EventCause.UNSEEN)
+            return event._replace(
+                hosts=_lost_hosts(record, name, member), text=LOST_UNSEEN, cause=EventCause.UNSEEN
+            )
         if len(record.feeds) > 1:
             return None
     elif member is not None and event.cause is EventCause.NOT_BACK:  # its hosts did come back
@@ -460,7 +462,9 @@ def _blame_lost_node(record: LaunchRecord, incident: Incident, origin: Origin) -
     """Replace a failure of workers that had only lost their peer."""
     retract_failure(record, incident.hosts)
     count_failure(record, origin.hosts)
-    blamed = replace(incident, hosts=origin.hosts, cause=origin.cause, root_cause="", cause_kind=EventCause.UNSEEN)
+    blamed = replace(
+        incident, hosts=origin.hosts, cause=origin.cause, root_cause="", cause_kind=EventCause.UNSEEN
+    )
     _update(record, lambda each: each is incident, lambda _: blamed)
 
 

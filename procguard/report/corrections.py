@@ -25,7 +25,9 @@ def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
     own = [nth for nth, each in enumerate(record.incidents) if each.hosts == event.hosts]
     for nth in own:
         each = record.incidents[nth]
-        is_during = each.at >= event.launched_at and (each.back_s is None or event.at <= each.at + each.back_s)
+        is_during = each.at >= event.launched_at and (
+            each.back_s is None or event.at <= each.at + each.back_s
+        )
         if is_during:
             if each.kind == "failure" and each.cause_kind in _INFERRED:
                 retract_failure(record, each.hosts)

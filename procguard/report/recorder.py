@@ -108,7 +108,9 @@ class Recorder:
         self._follower: threading.Thread | None = None
         self._writer = start_thread("procguard-report", self._keep_writing)
 
-    def follow(self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False) -> None:
+    def follow(
+        self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False
+    ) -> None:
         """Take the events from a lighthouse. Unless it is external, the writer's launcher runs it."""
         self._is_external = is_external
         self._follower = self._follower or start_thread(
@@ -361,7 +363,9 @@ class Recorder:
         with self._lock:
             now, pending = time.monotonic(), islice(self._notes.items(), NOTES_MAX)
             notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
-            request = FeedRequest(job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes)
+            request = FeedRequest(
+                job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes
+            )
         is_serving = request.is_writer and not self._is_external
         return request._replace(lighthouse_host=clipped(socket.gethostname()) if is_serving else "")
 

@@ -27,7 +27,6 @@ from textwrap import indent
 from procguard.env import LAUNCH_DIRECTORY, NARRATED
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor, write_all
-from procguard.system.line_start import line_start
 from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
 from procguard.system.text import printable_lines
 
@@ -101,6 +100,24 @@ class JsonLines(logging.Formatter):
         return json.dumps(line)
 
 
+def _line_start(fd: int) -> bytes:
+    """Return the bytes that move past an unterminated line, such as a progress bar, without erasing it."""
+    with contextlib.suppress(OSError):
+        status = os.fstat(fd)
+        if os.isatty(fd) and (columns := os.get_terminal_size(fd).columns):
+            # A full row of spaces wraps only if the cursor was not in the first column.
+            return b" " * columns + b"\r"
+        if stat.S_ISREG(status.st_mode) and status.st_size:
+            with open(f"/proc/self/fd/{fd}", "rb") as file:
+                file.seek(-1, os.SEEK_END)
+                return b"" if file.read(1) == b"\n" else b"\n"
+        # A pipe cannot be read back, so ``hook.progress_bars`` marks those to which a worker draws a bar.
+        directory = LAUNCH_DIRECTORY.read(os.environ)
+        if directory and os.path.exists(f"{directory}/{status.st_ino}.bar"):
+            return b"\n"
+    return b""
+
+
 class LineWriter(logging.Handler):
     """Queues lines without blocking, and writes them to a descriptor from a background thread."""
 
@@ -144,7 +161,7 @@ class LineWriter(logging.Handler):
             with contextlib.suppress(OSError):
                 self._reopen_if_rotated()
             with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the server
-                write_all(self._fd, line_start(self._fd) + line if is_shared else line)
+                write_all(self._fd, _line_start(self._fd) + line if is_shared else line)
         self._reopened.close()
 
     def _reopen_if_rotated(self) -> None:
@@ -155,7 +172,9 @@ class LineWriter(logging.Handler):
 
 
 @contextlib.contextmanager
-def log_output(style: str, level: str, fd: int = 2, path: str | None = None, *, shared_after: int | None = None) -> Iterator[None]:
+def log_output(
+    style: str, level: str, fd: int = 2, path: str | None = None, *, shared_after: int | None = None
+) -> Iterator[None]:
     """Return a context manager within which ProcGuard's log is written to ``fd``.
 
     Args:

@@ -35,7 +35,9 @@ class HostedReplica(NamedTuple):
     quorum_timeout_s: Seconds
 
 
-@optional_fields("keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host", "last_round", "trained_rounds")
+@optional_fields(
+    "keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host", "last_round", "trained_rounds"
+)
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
 
@@ -86,7 +88,7 @@ COLD_RETRY, DRAIN = "cold retry", "drain"
 """The *purposes* of a restart that is not a failure. As strings, any release can decode them."""
 
 
-@optional_fields("shared_cause")
+@optional_fields()
 class FailureOrigin(NamedTuple):
     """Where a failure began: on one node, or on the links between nodes."""
 

@@ -10,7 +10,7 @@ import pytest
 from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
-from procguard.report import accounting
+from procguard.report import accounting, history
 from procguard.report.journal import Journal, described
 from procguard.report.totals import build_report, losses
 from procguard.wire.codec import decode, encode
@@ -403,6 +403,7 @@ def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeat
 
 
 def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):
+    monkeypatch.setattr(history, "POINTS_MAX", 20)
     monkeypatch.setattr(accounting, "INCIDENTS_MAX", 10)
     monkeypatch.setattr(accounting, "SPANS_MAX", 10)
     journal = Journal("1")

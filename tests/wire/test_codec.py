@@ -24,7 +24,7 @@ from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
 from procguard.wire.diagnosis_messages import SavedState, Vitals
-from procguard.wire.feed_messages import FeedEvent
+from procguard.wire.feed_messages import FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.group_messages import GROUP, RankRequest, Vote
 from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK, UncaughtError
@@ -51,7 +51,14 @@ from procguard.wire.messages import (
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
-from procguard.wire.rendezvous_messages import CancelKind, NodeOffer, NodeReport, RoundAssignment, RunStatus
+from procguard.wire.rendezvous_messages import (
+    CancelCause,
+    CancelKind,
+    NodeOffer,
+    NodeReport,
+    RoundAssignment,
+    RunStatus,
+)
 from procguard.wire.snapshot_messages import (
     CostView,
     HealthView,
@@ -491,7 +498,10 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
-        FeedEvent: {"cause": None},
+        FeedEvent: {"cause": None, "min_replicas": 0},
+        FeedRequest: {"lighthouse_host": ""},
+        FeedAnswer: {"server": None},
+        CancelCause: {"shared_cause": ""},
         NodeListAnswer: {"is_other_job": False, "stop_request": "", "nodes": (), "spares": ()},
         LaunchStatus: {"remarks": ()},
         **{kind: {"sender": ""} for kind in (wire.Kill, wire.Drain)},
@@ -506,14 +516,16 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         },
         LeaseUpdate: {"predecessor": "", "predecessor_silent_s": 0.0},
         RunView: {"step": 0, "mirrored_step": None, "round": None, "drain_obstacle": ""},
-        RunStatus: {"cancel_cause": None, "purpose": "", "excluded": ()},
-        RoundAssignment: {"purpose": "", "history": None},
+        RunStatus: {"cancel_cause": None, "purpose": "", "excluded": (), "absences": ()},
+        RoundAssignment: {"purpose": "", "history": None, "absences": ()},
         NodeOffer: {
             "keep_alive_s": 0.0,
             "replica": None,
             "has_default_keep_alive": False,
             "launcher": "",
             "host": "",
+            "last_round": None,
+            "trained_rounds": 0,
         },
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},

@@ -153,7 +153,7 @@ class EventReporter:
 
     def witnessed(self, text: str, hosts: Sequence[str]) -> None:
         """Make a failure count even if a stop, a drain or a lost node is what ends the attempt."""
-        if not self._witnessed and (recorder := self._console.recorder) is not None:
+        if text and not self._witnessed and (recorder := self._console.recorder) is not None:
             self._witnessed = text
             recorder.witnessed("failure", hosts, text, has_peers=self._console.has_peers)
 

@@ -181,10 +181,7 @@ class GroupLoop:
         stack.callback(events.close)
         if not self._link.replica:
             self._console.recorder = stack.enter_context(
-                recording(
-                    str(CHECKPOINT_DIR.read(self._link.environment) or ""),
-                    state.is_writer
-                )
+                recording(str(CHECKPOINT_DIR.read(self._link.environment) or ""), state.is_writer)
             )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
         self._monitor = WorkerMonitor(
@@ -323,16 +320,7 @@ class GroupLoop:
                 self._events.status("START", worker)
                 self._monitor.reporter.running()
             case WorkerEnded():
-                worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
-                self._state.record_exit(worker.local_rank, exit_, event.at)
-                status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
-                self._events.status(
-                    status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text
-                )
-                self._step(machine.WorkerExited(worker.local_rank, exit_))
-                if not (self._runner.has_killed or self._machine.observed.is_on_trial):
-                    self._monitor.reporter.exited(worker.global_rank, exit_)
-                self._write_record()
+                self._worker_ended(event)
             case Hang():
                 self._handle(self._monitor.on_hang(event, self._runner.workers))
             case Stall() if self._machine.phase is Phase.RUNNING:
@@ -354,14 +342,20 @@ class GroupLoop:
                 self._save_mirrors(event)
                 self._step(event)
                 self._monitor.reporter.note_cancellation(event)
-            case machine.RestartRequested():
-                self._step(event)
-                if self._machine.phase is not Phase.RUNNING or self._is_stop_requested:
-                    self._monitor.reporter.witnessed(event.why, [])
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, machine.Event):
                 self._step(event)
+
+    def _worker_ended(self, event: WorkerEnded) -> None:
+        worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
+        self._state.record_exit(worker.local_rank, exit_, event.at)
+        status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
+        self._events.status(status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text)
+        self._step(machine.WorkerExited(worker.local_rank, exit_))
+        if not (self._runner.has_killed or self._machine.observed.is_on_trial):
+            self._monitor.reporter.exited(worker.global_rank, exit_)
+        self._write_record()
 
     def _observe(self) -> None:
         """Tell the state machine about the round, and the hang detector whether a restart is allowed."""
@@ -451,6 +445,7 @@ class GroupLoop:
                 self._stop(effect)
             case machine.AnswerRestart():
                 self._runner.snapshots.answer_restart(effect.obstacle)
+                self._monitor.reporter.witnessed(effect.failure, [])
             case machine.KillWorkers():
                 self._runner.kill()
             case machine.ReportFailure():

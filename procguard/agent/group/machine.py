@@ -237,9 +237,10 @@ class StopWorkers:
 
 @dataclass(frozen=True, slots=True)
 class AnswerRestart:
-    """Answer ``RestartRequested``. Without an ``obstacle``, the worker exits."""
+    """Answer ``RestartRequested``. Without an ``obstacle``, the worker exits because of ``failure``."""
 
     obstacle: str = ""
+    failure: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -521,7 +522,7 @@ class GroupMachine:
             kind = CancelKind.WORKER_FAILED
             yield ShowCancellation(RoundCanceled(why, kind, shared_cause=why))
             yield from self._failed(why, kind, FailureOrigin(shared_cause=why), may_restart=True)
-        yield AnswerRestart(obstacle)
+        yield AnswerRestart(obstacle, "" if obstacle else why)
 
     def _failed(
         self, text: str, kind: CancelKind, origin: FailureOrigin | None = None, *, may_restart: bool

@@ -150,7 +150,9 @@ class LaunchConsole:
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
         if summary and summary.steps_unsaved:
-            remarks.insert(0, f"Training had reached step {step + summary.steps_unsaved}, which was not saved")
+            remarks.insert(
+                0, f"Training had reached step {step + summary.steps_unsaved}, which was not saved"
+            )
         elif outcome == "stopped" and self.relaunch_step is not None and not has_left:
             remarks.insert(
                 0, f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
