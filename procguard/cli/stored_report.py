@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 
 import msgspec
 
@@ -55,6 +56,7 @@ def _lines(report: Report) -> Iterator[str]:
     loss = format_cost(report.steps_lost, lost_s, " and ")
     yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."
     yield from report.warnings
+    yield from _section("Job", (), [(name, text) for name, text in _job_rows(report) if text])
     lost = [(label, format_duration(seconds)) for label, seconds in losses(report).items()]
     yield from _section("Lost time", (), lost if lost_s else [])
     causes = [
@@ -70,12 +72,31 @@ def _lines(report: Report) -> Iterator[str]:
     hosts = [(host, str(count)) for host, count in report.host_failures[:TOP_FAILURES_SHOWN]]
     yield from _section("Hosts that failed most", (), hosts)
     headings = ("When", "Step", "Replica", "Hosts", "Lost", "Back after", "Cause")
-    yield from _section("Incidents", headings, [_incident_row(each) for each in report.incidents])
+    rows = [headings, *map(_incident_row, report.incidents)]
+    if report.mode == "one_world":
+        column = headings.index("Replica")
+        rows = [(*row[:column], *row[column + 1 :]) for row in rows]
+    yield from _section("Incidents", rows[0], rows[1:])
     launches = [
         (format_local_time(each.began_at), f"{each.first_step} to {each.step}", each.outcome or "unknown")
         for each in report.launches
     ]
     yield from _section("Launches", ("Began", "Steps", "Outcome"), launches)
+
+
+def _job_rows(report: Report) -> Iterator[tuple[str, str]]:
+    yield "Script", report.script
+    yield "Began", format_date(report.launches[0].began_at)
+    yield "Versions", ", ".join(f"{name} {version}" for name, version in report.versions.items())
+    if report.checkpoints:
+        last = report.checkpoints[-1]
+        yield "Checkpoints", f"{report.checkpoints_written} written, the last at step {last.step}"
+    elif report.checkpoints_written is not None:
+        yield "Checkpoints", "none written"
+
+
+def format_date(at: float) -> str:
+    return f"{datetime.fromtimestamp(at).astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
 def _incident_row(incident: Incident) -> tuple[str, ...]:

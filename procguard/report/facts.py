@@ -22,6 +22,8 @@ class Saved(Struct, frozen=True):
 
     step: UInt63
     at: Time
+    number: UInt63 = 0
+    """How many checkpoints its directory had received up to this one. 0 if unknown, and for a snapshot."""
 
 
 class Awaited(Struct, frozen=True):
@@ -52,6 +54,8 @@ class Facts(Struct, frozen=True):
     """The last ``CHECKPOINTS_MAX`` checkpoints that this launch wrote, oldest first."""
     checkpoints_written: UInt63 = 0
     awaited: Awaited | None = None
+    stop_token: Text = ""
+    """Addresses a stop request to the launcher of a job on one node. Cleared once it has stopped."""
 
     def steps_at_risk(self, step: int) -> int:
         """Return how many steps up to ``step`` are not on disk, so that losing all nodes would cost them."""

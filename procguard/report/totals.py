@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from procguard.report.accounting import closed
+from procguard.report.facts import CHECKPOINTS_MAX, Mode, Saved
 from procguard.report.record import (
     CATEGORIES,
     INCIDENTS_MAX,
@@ -47,6 +48,8 @@ class Launch(Struct):
     """None if the launch is still running or was killed."""
     first_step: int
     step: int
+    history: list[tuple[float, int]] = []
+    """The step over time. Empty in the record of an earlier release."""
 
 
 class RootCause(Struct):
@@ -81,11 +84,30 @@ class Report(Struct):
     spans: list[Span]
     pauses: list[tuple[float, float]]
     warnings: list[str]
+    script: str = ""
+    versions: dict[str, str] = {}
+    mode: Mode = ""
+    checkpoints: list[Saved] = []
+    """The most recent ones, oldest first, including those that have been deleted since."""
+    checkpoints_written: int | None = None
+    """None if only earlier releases have recorded the job."""
+
+
+def mode_of(records: Sequence[LaunchRecord]) -> Mode:
+    """Return ``replicas`` if any launch had them. Earlier releases show that only by naming a replica."""
+    for each in records:
+        names = [*each.members, *(incident.replica for incident in each.incidents)]
+        if each.facts.mode == "replicas" or each.replicas > 1 or any(names):
+            return "replicas"
+    return "one_world"
 
 
 def losses(report: Report) -> dict[str, float]:
     """Return the seconds of everything that lowers the goodput, by label."""
     paused = {CATEGORIES[key]: seconds for key, seconds in report.lost_by_category.items()}
+    if report.mode == "one_world":
+        paused[CATEGORIES["restart"]] += paused.pop(CATEGORIES["healing"])
+        return paused
     return paused | {"Fewer replicas": report.reduced_s}
 
 
@@ -126,6 +148,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
     if unlisted := failures - sum(each.kind == "failure" for each in incidents):
         warnings.append(f"Earlier failures that are counted but not listed: {unlisted}.")
+    facts = (trained or records)[-1].facts
+    written = [each.facts.checkpoints_written for each in records if each.facts.mode]
     return Report(
         VERSION,
         directory,
@@ -144,6 +168,11 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         [span for each in records for span in each.spans][-SPANS_MAX:],
         [pause for each in records for pause in each.pauses][-SPANS_MAX:],
         warnings,
+        facts.script,
+        facts.versions,
+        mode_of(records),
+        [saved for each in records for saved in each.facts.checkpoints][-CHECKPOINTS_MAX:],
+        sum(written) if written else None,
     )
 
 
@@ -163,7 +192,7 @@ def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
     for each in records:
         # A launch that never trained has left the job where it was.
         first, step = (step, each.step or step) if each.first_step is None else (each.first_step, each.step)
-        yield Launch(each.began_at, each.updated_at, each.outcome, first, step)
+        yield Launch(each.began_at, each.updated_at, each.outcome, first, step, each.history)
 
 
 def _charge_relaunch(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from procguard.report.facts import Facts, Saved
 from procguard.report.journal import Journal, described
 from procguard.report.page import render_page
 from procguard.report.totals import build_report
@@ -33,8 +34,11 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
         for text in hosts[number : number + 1]:
             journal.add(described(EventKind.FAILURE, "", [text], text, text)._replace(seconds=3), at + 8)
     journal.record.outcome = "finished"
+    journal.record.facts = Facts(
+        hosts[0], {"PyTorch": hosts[1]}, "one_world", checkpoints=(Saved(20, 1e9 + 35),), checkpoints_written=4
+    )
     (file := tmp_path / "report.html").write_text(render_page(build_report(HOSTILE[0], [journal.record])))
-    with browsers.page(browser, viewport={"width": width, "height": 900}, offline=True) as page:
+    with browsers.page(browser, viewport={"width": width, "height": 900}, offline=True, timezone_id="UTC") as page:
         requests = []
         page.on("request", lambda request: requests.append(request.url))
         page.goto(file.as_uri())
@@ -43,14 +47,22 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
             return [each.replace("\xa0", " ") for each in page.locator(selector).all_text_contents()]
 
         assert page.inner_text("h1") == "Finished at step 35"
-        assert texts(".facts dd") == ["53.1 %", "1 min 4 s", "30 s", "6", "0"]
-        assert texts(".lost li :last-child") == ["18 s", "12 s", "none", "none", "none", "none"]
+        assert texts(".facts dd") == ["53.1 %", "1 min 4 s", "30 s", "6", "0", "4", "step 20"]
+        assert texts(".lost li :last-child") == ["18 s", "12 s", "none", "none"]
+        assert "Replica" not in texts("th")
+        assert texts(".about")[0].startswith(f"{HOSTILE[0]} · 9 Sep")
+        assert texts(".about")[0].endswith(f"PyTorch {HOSTILE[1]}")
+        assert texts(".step-tick") == ["0", "10", "20", "30", "40"]
+        plot, saved = (page.locator(each).bounding_box() for each in (".plot", ".plot .checkpoint"))
+        assert saved["y"] + saved["height"] / 2 == pytest.approx(plot["y"] + plot["height"] / 2, abs=1)
+        page.locator(".plot .mark", has_text="3").click()
+        assert HOSTILE[2] in page.inner_text("tr:target")
         assert page.locator(".lane path").first.get_attribute("d").count("M") == 6
         for selector in (
             ".lane > [title]",
             ".hosts [title]",
             ".root-cause code",
-            ".incident td:nth-child(4)",
+            ".incident td:nth-child(3)",
         ):
             assert sorted(texts(selector)) == sorted(HOSTILE)
         page.locator(".lane", has_text="__proto__").locator(".mark").click()

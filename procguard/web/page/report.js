@@ -8,6 +8,9 @@ const LANES_SHOWN_MAX = 24;
 const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "busy", divergence: "busy" };
 const OUTCOMES = { finished: ["good", "Finished"], stopped: ["idle", "Stopped"], failed: ["bad", "Failed"] };
 
+const NUMBERED_MAX = 20;
+const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
+
 const outcomeOf = (launch) => OUTCOMES[launch.outcome] ?? ["busy", "Last seen"];
 const hostsOf = ({ hosts }) => listed(hosts.map(clean));
 
@@ -39,8 +42,8 @@ function lanesOf({ spans, incidents }) {
   return [...lanes].sort(([a, x], [b, y]) => y.incidents.length - x.incidents.length || a.localeCompare(b, "en", { numeric: true }));
 }
 
-function HostTimeline({ report }) {
-  const { launches } = report;
+/** Return the time axis that the charts share. Positions are in percent. */
+function timeAxis({ launches }) {
   const [from, to] = [launches[0].began_at, launches.at(-1).ended_at];
   const x = (at) => Math.min(100, Math.max(0, (100 * (at - from)) / (to - from || 1)));
   const between = (a, b) => ({ left: `${x(a)}%`, right: `${100 - x(b)}%` });
@@ -48,6 +51,50 @@ function HostTimeline({ report }) {
     if (kind === "divergence") return at;
     return back_s === null ? (launches.find((one) => one.ended_at >= at)?.ended_at ?? to) : at + back_s;
   };
+  return { from, to, x, between, endOf };
+}
+
+/** Return a few round steps that enclose `least` and `most`. */
+function stepTicks(least, most) {
+  const rough = Math.max(1, (most - least) / 5);
+  const power = 10 ** Math.floor(Math.log10(rough));
+  const gap = [1, 2, 5, 10].map((factor) => factor * power).find((one) => one >= rough);
+  const first = Math.floor(least / gap);
+  const length = Math.max(2, Math.ceil(most / gap) - first + 1);
+  return Array.from({ length }, (_, index) => (first + index) * gap);
+}
+
+function StepChart({ report }) {
+  const lines = report.launches.map((one) => one.history).filter((points) => points.length > 0);
+  if (lines.length === 0) return null;
+  const { x, between, endOf } = timeAxis(report);
+  const steps = [...lines.flat().map(([, step]) => step), ...report.checkpoints.map((one) => one.step)].sort((a, b) => a - b);
+  const ticks = stepTicks(steps[0], steps.at(-1));
+  const y = (step) => (100 * (ticks.at(-1) - step)) / (ticks.at(-1) - ticks[0]);
+  const corners = (points) => points.map(([at, step]) => `${x(at)},${y(step)}`).join(" ");
+  return html`<figure class="stack step-chart">
+    <figcaption><b>Steps over time</b>${report.checkpoints.length > 0 && html`<span><i class="checkpoint"></i> checkpoint</span>`}</figcaption>
+    <div class="plot">
+      ${ticks.map((step) => html`<p class="step-tick" style=${{ top: `${y(step)}%` }}><span>${count(step)}</span></p>`)}
+      <svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label=${`Steps ${count(steps[0])} to ${count(steps.at(-1))} over time`}>
+        ${lines.map((points) => html`<polygon points=${`${x(points[0][0])},100 ${corners(points)} ${x(points.at(-1)[0])},100`} /><polyline points=${corners(points)} />`)}
+      </svg>
+      ${report.incidents.map((one, index) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${index}`}
+        title=${`Step ${count(one.step)}: ${clean(one.root_cause || one.cause)}`} style=${between(one.at, endOf(one))}>${badge(report, index)}</a>`)}
+      ${report.checkpoints.map(({ at, step }) => html`<i class="checkpoint" style=${{ left: `${x(at)}%`, top: `${y(step)}%` }}
+        title=${`Checkpoint of step ${count(step)}, ${timeOfDay(at)}`}></i>`)}
+    </div>
+  </figure>`;
+}
+
+/** The number that links an incident's mark to its row. Many numbers would cover each other. */
+function badge({ incidents }, index) {
+  return incidents.length <= NUMBERED_MAX && html`<b class=${`ordinal ${TONES[incidents[index].kind]}`}><span>${index + 1}</span></b>`;
+}
+
+function HostTimeline({ report }) {
+  const { from, to, x, between, endOf } = timeAxis(report);
+  const times = [0, 1, 2, 3, 4].map((quarter) => timeOfDay(from + (quarter * (to - from)) / 4, new Date(from * 1000)));
   const pauses = report.pauses.map(([a, b]) => `M${x(a)} 0H${x(b)}V1H${x(a)}Z`).join("");
   const lanes = lanesOf(report).map(([host, { spans, incidents }]) => html`<div class="lane">
     <span title=${clean(host)}>${clean(host)}</span>
@@ -56,12 +103,12 @@ function HostTimeline({ report }) {
       ${incidents.map((one) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${one.index}`}
         title=${`Step ${count(one.step)}: ${clean(one.cause)}`} style=${between(one.at, endOf(one))}></a>`)}</div>
   </div>`);
-  return html`<section class="charts"><figure class="stack">
-    <figcaption><b>Timeline per host</b><span><i class="dot good"></i> training <i class="dot bad"></i> failed <i class="dot busy"></i> stalled, excluded or diverged <i class="dot"></i> left</span></figcaption>
+  return html`<figure class="stack">
+    <figcaption><b>Timeline per host</b><span><i class="dot good"></i> training <i class="dot bad"></i> failed <i class="dot busy"></i> ${report.mode === "one_world" ? "stalled" : "stalled, excluded or diverged"} <i class="dot"></i> left</span></figcaption>
     ${lanes.slice(0, LANES_SHOWN_MAX)}
     ${lanes.length > LANES_SHOWN_MAX && html`<details><summary>${counted(lanes.length - LANES_SHOWN_MAX, "more host")}</summary>${lanes.slice(LANES_SHOWN_MAX)}</details>`}
-    <div class="lane"><span></span><p class="axis"><span>${timeOfDay(from)}</span><span>${timeOfDay(to)}</span></p></div>
-  </figure></section>`;
+    <div class="lane"><span></span><p class="axis">${times.map((text) => html`<span>${text}</span>`)}</p></div>
+  </figure>`;
 }
 
 function Table({ name, title, headings, rows }) {
@@ -88,22 +135,28 @@ function Report({ report, losses }) {
     "Time lost": duration(report.lost_s + report.reduced_s),
     Failures: count(report.failures),
     "Steps rolled back": count(report.steps_lost),
+    ...(report.checkpoints_written !== null && { "Checkpoints written": count(report.checkpoints_written) }),
+    ...(report.checkpoints.length > 0 && { "Last checkpoint": `step ${count(report.checkpoints.at(-1).step)}` }),
   };
+  const versions = Object.entries(report.versions).map((pair) => pair.join(" "));
+  const about = [report.script, dated.format(report.launches[0].began_at * 1000), ...versions];
+  const withReplicas = (cell) => (report.mode === "one_world" ? [] : [cell]);
   return html`<header class="top"><span class="brand">ProcGuard</span><span class="place">${clean(report.directory)}</span></header>
   <main class="report">
-    <div class="summary"><h1><span class=${`dot ${tone}`}></span>${outcome} at step ${count(report.step)}</h1></div>
+    <div class="summary"><h1><span class=${`dot ${tone}`}></span>${outcome} at step ${count(report.step)}</h1>
+      <p class="about">${about.filter(Boolean).map(clean).join(" · ")}</p></div>
     ${report.warnings.map((text) => html`<p class="banner">${text}</p>`)}
     <dl class="facts">${Object.entries(facts).map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>
-    <${HostTimeline} report=${report} />
-    <section class="charts">
+    <section class="charts"><${StepChart} report=${report} /><${HostTimeline} report=${report} /></section>
+    ${(report.incidents.length > 0 || report.lost_s + report.reduced_s >= 0.001) && html`<section class="charts">
       <${Bars} name="lost" title="Where the lost time went" format=${duration}
         rows=${Object.entries(losses)} />
       <${Bars} name="hosts" title="Hosts that failed most" format=${count} rows=${report.host_failures.slice(0, HOSTS_SHOWN_MAX)} />
-    </section>
+    </section>`}
     <${Table} name="root-cause" title="Root causes" headings=${["Cause", "Hosts", "Count", "Time lost"]}
       rows=${report.causes.map((one) => [html`${clean(one.cause)}<code>${clean(one.line)}</code>`, hostsOf(one), count(one.count), duration(one.lost_s)])} />
-    <${Table} name="incident" title="Incidents" headings=${["When", "Step", "Replica", "Host", "Cause", "Time lost", "Back"]}
-      rows=${report.incidents.map((one) => [html`<time>${timeOfDay(one.at)}</time>`, count(one.step), clean(one.replica), hostsOf(one),
+    <${Table} name="incident" title="Incidents" headings=${["When", "Step", ...withReplicas("Replica"), "Host", "Cause", "Time lost", "Back"]}
+      rows=${report.incidents.map((one, index) => [html`${badge(report, index)}<time>${timeOfDay(one.at)}</time>`, count(one.step), ...withReplicas(clean(one.replica)), hostsOf(one),
         html`<span class=${TONES[one.kind]}>${one.kind}:</span> ${clean(one.root_cause || one.cause)}`, duration(one.share_s), recoveryOf(one)])} />
     <${Table} name="launch" title="Launches" headings=${["Began", "Duration", "First step", "Outcome"]}
       rows=${report.launches.map((one) => [timeOfDay(one.began_at), duration(one.ended_at - one.began_at), count(one.first_step), `${outcomeOf(one)[1]} at step ${count(one.step)}`])} />
