@@ -114,7 +114,7 @@ def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> Non
         LighthouseUnreachable: There was no response in time.
     """
     try:
-        result = exchange(target, message._replace(sender=_sender()), _decode_result, timeout_s)
+        result = exchange(target, message._replace(sender=sender_name()), _decode_result, timeout_s)
     except LighthouseUnreachable as error:
         text = f"The outcome is unknown; check `procguard status` or retry. {error}"
         raise LighthouseUnreachable(text) from None
@@ -131,7 +131,7 @@ def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> Non
         )
 
 
-def _sender() -> str:
+def sender_name() -> str:
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # a container's user may have no name

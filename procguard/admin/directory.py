@@ -31,9 +31,9 @@ def operator_target(name: str, timeout_s: float) -> Target:
     record = find_lease(directory)
     if not record.key:
         raise UsageError(
-            f"the job in {name!r} has no key, so its lighthouse accepts no commands. Send SIGTERM to its "
-            "procguard-run instead. A new job has a key if it is started with --checkpoint-dir, and without "
-            "--master-addr or --rdzv-endpoint"
+            f"the job in {name!r} has no key, so its lighthouse accepts no commands. Use `procguard drain "
+            "--whole-job`, or send SIGTERM to a procguard-run. A new job has a key if it is started with "
+            "--checkpoint-dir, and without --master-addr or --rdzv-endpoint"
         )
     keys = load_job_key(directory)
     if keys is None or keys.public != record.key:

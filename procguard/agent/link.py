@@ -19,6 +19,7 @@ from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.errors import SignalException
 from procguard.process.manager import ProcessManager
 from procguard.report.console.launch import LaunchConsole
+from procguard.snapshots.server.core import SnapshotServer
 from procguard.system.signals import signal_name
 from procguard.wire.messages import LeaveReason
 
@@ -48,6 +49,7 @@ class GroupLink:
         has_job_ended: Set by the launcher. While it is True, the agent does not restart its workers.
         job_stopping: Set once an operator stops the whole job. The end of a round then ends the agent.
         progress: Set by the agent.
+        snapshots: Set by the agent.
     """
 
     replica: str = ""
@@ -61,6 +63,7 @@ class GroupLink:
     has_job_ended: bool = False
     job_stopping: threading.Event = field(default_factory=threading.Event)
     progress: Progress = field(default_factory=Progress)
+    snapshots: SnapshotServer | None = None
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()

@@ -26,11 +26,14 @@ from procguard.admin.commands import (
 )
 from procguard.admin.directory import JobExited, await_lighthouse, follow, operator_target
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
+from procguard.cli.drain_directory import ACCEPTED, has_own_token, request_stop
 from procguard.cli.drain_host import drain_node, find_node
+from procguard.cli.job_directory import JobDirectory
 from procguard.cli.status_and_kill import DIRECTORY_KEY, keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, LighthouseUnreachable, UsageError
 from procguard.guard.cli.find_guard import not_empty
+from procguard.lighthouse.lease import find_lighthouse
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.storage.locations import locate
 from procguard.wire.messages import Drain, Incarnation, StopScope
@@ -71,8 +74,8 @@ class DrainTarget(NamedTuple):
 @click.option(
     "--reason", default="", metavar="TEXT", help="Reason to record in the trainer and lighthouse logs."
 )
-@click.option("--whole-job", is_flag=True, help="Stop all replicas of the job after the same step.")
-@click.option("--no-wait", is_flag=True, help="Do not wait for the replica to leave.")
+@click.option("--whole-job", is_flag=True, help="Stop the whole job after its current step.")
+@click.option("--no-wait", is_flag=True, help="Do not wait for the replica or the job to stop.")
 @click.option(
     "--job",
     default="",
@@ -103,19 +106,28 @@ def drain(
     In a job without replicas, name a HOST. All workers save their state after the current step, and restart
     with a spare in its place, or without it if --nnodes allows that.
 
-    With --checkpoint-dir and --whole-job, REPLICA is optional, and the job need not have replicas.
+    With --checkpoint-dir and --whole-job, name neither. The job saves its state and exits on all nodes. This
+    works on any host that can write to the directory.
     """
     directory, timeout_s = click.get_current_context().meta.get(DIRECTORY_KEY), timeout_of(timeout)
-    if replica is None and not (whole_job and directory):
+    if whole_job and directory:
+        if replica is not None or job:
+            ignored = f"--job {job!r}" if replica is None else repr(replica)
+            raise UsageError(
+                f"--whole-job stops everything that runs in {directory!r}, so {ignored} would have no effect; "
+                "remove one of them"
+            )
+        _drain_job(JobDirectory(directory), keys, reason, timeout_s, waits=not no_wait)
+        return
+    if replica is None:
         raise UsageError("name the REPLICA to stop, or pass --checkpoint-dir and --whole-job")
-    name = "" if replica is None else parsed("REPLICA", parse_name, replica)
+    name = parsed("REPLICA", parse_name, replica)
+    if directory:
+        lighthouse = str(find_lighthouse(locate(directory)))
     target = operator_target(directory, timeout_s) if directory and not keys else find(lighthouse, keys)
     if target.keys is None:
         raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
     wanted_job = parsed("--job", parse_name, job) if job else ""
-    if whole_job and directory:
-        _stop_job(directory, target, reason, timeout_s, waits=not no_wait)
-        return
 
     def current() -> Target:
         return follow(directory, target) if directory else target
@@ -173,6 +185,23 @@ def _drain_replica(
         )
 
 
+def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: float, *, waits: bool) -> None:
+    """Prefer the lighthouse, through which replicas agree on their last step."""
+    lease, target = job.held_lease, None
+    if keys and not (lease and lease.key):
+        raise UsageError(f"no job with a key runs in {job.name!r}, so --keys would have no effect; remove it")
+    with _until_job_exits(job.name):
+        if lease and keys:
+            target = find(lease.address, keys)
+        elif lease and lease.key and not has_own_token(job):
+            with suppress(LighthouseUnreachable, UsageError):  # this host may only share the directory
+                target = operator_target(job.name, timeout_s)
+        if target is not None:
+            _stop_job(job.name, target, reason, timeout_s, waits=waits)
+        else:
+            request_stop(job, reason, timeout_s, waits=waits)
+
+
 def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:
     """Repeat the requests until the job exits, because a crash or a takeover can drop them."""
     is_accepted = False
@@ -183,7 +212,7 @@ def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, 
                 for request in stop_requests(snapshot, reason):
                     send_command(target, request, timeout_s)
                 if not is_accepted:
-                    click.echo("The job will save its state and stop")
+                    click.echo(ACCEPTED)
                 is_accepted = True
             time.sleep(POLL_INTERVAL_S)
 

@@ -51,18 +51,25 @@ _NODE_COLUMNS = ("NODE", "STATE", "FOR", "HEARTBEAT", "INCARNATION", "PROCESS")
 _STATES_BY_URGENCY = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING_PREFIX = "  Waiting: "
 _HEALTH_PREFIX = "  Health: "
+_PROGRESS_PREFIX = "  Progress: "
 _LOST_STEPS_PREFIX = "  Lost: "
 JOB_LINES_MIN = 4
 """Each job gets at least three lines of status, plus one for ``... and N more lines``."""
 
 
 def as_text(
-    snapshot: Snapshot, address: Address, job_id: str = "", size: os.terminal_size | None = None
+    snapshot: Snapshot,
+    address: Address,
+    job_id: str = "",
+    size: os.terminal_size | None = None,
+    *,
+    has_progress: bool = True,
 ) -> str:
     """Format a snapshot of the job ``job_id``, or of all jobs, as text.
 
     Args:
         size: The terminal size to fit into. Each job gets an equal number of lines.
+        has_progress: False omits the step and the goodput, which the caller takes from the job's record.
     """
     settings = snapshot.settings
     lines = [
@@ -72,6 +79,7 @@ def as_text(
     ]
     for job in snapshot.jobs:
         lines += ["", *(_fit_job(job, size, len(snapshot.jobs)) if size else _job_lines(job))]
+    lines = [line for line in lines if has_progress or not line.startswith(_PROGRESS_PREFIX)]
     if job_id and not snapshot.jobs:
         lines += ["", f"No job {job_id!r} here; run `procguard status` without --job to list jobs"]
     elif not snapshot.jobs:
@@ -132,7 +140,7 @@ def _job_lines(job: JobView) -> Iterator[str]:
         yield f"Job {job.job_id}: {alive} replicas alive{quarantined}, a quorum needs {job.min_replicas}"
         if job.health:
             yield f"{_HEALTH_PREFIX}{health.headline(job.health, job.outcome)}"
-            yield f"  Progress: {health.progress(job.health)}"
+            yield f"{_PROGRESS_PREFIX}{health.progress(job.health)}"
         if job.saved:
             yield f"  Saved: {health.format_save_status(job.saved)}"
         yield from (f"  {line}" for line in health.outcome_lines(job.outcome))
@@ -262,7 +270,7 @@ def show(
 
     if watch:
         with suppress(KeyboardInterrupt):
-            _watch(render_status, redraw=not json_wanted)
+            keep_printing(render_status, redraw=not json_wanted)
     else:
         click.echo(render_status())
 
@@ -273,7 +281,15 @@ def _terminal_size() -> os.terminal_size | None:
     return size if size and all(size) else None
 
 
-def _watch(render_status: Callable[[], str], redraw: bool) -> None:
+def size_below(lines: list[str]) -> os.terminal_size | None:
+    """Return the size of the part of the terminal that ``lines`` leave free."""
+    if (size := _terminal_size()) is None:
+        return None
+    used = sum(1 + len(line) // size.columns for line in lines)
+    return os.terminal_size((size.columns, max(2, size.lines - used)))
+
+
+def keep_printing(render_status: Callable[[], str], redraw: bool) -> None:
     """Print the status every second. Report lighthouse errors on stderr and keep polling."""
     while True:
         try:

@@ -78,6 +78,8 @@ def _address_or_lease(context: click.Context, option: click.Parameter, value: st
         return not_empty(context, option, value)
     if value is not None:
         raise UsageError("--lighthouse and --checkpoint-dir both select a lighthouse; remove one")
+    if context.command.name in ("status", "drain"):  # which also work without a lighthouse
+        return None
     from procguard.lighthouse.lease import find_lighthouse
     from procguard.snapshots.storage.locations import locate
 
@@ -97,7 +99,7 @@ def lighthouse_option(command: Callable[..., Any]) -> Callable[..., Any]:
         is_eager=True,
         expose_value=False,
         callback=_remember_directory,
-        help="Use the lighthouse that procguard-run hosts for the job with this checkpoint directory.",
+        help="Select the procguard-run job with this checkpoint directory or bucket URL.",
     )(command)
     return click.option(
         "--lighthouse",
@@ -143,8 +145,13 @@ def status(
     json_wanted: bool,
     timeout: str,
 ) -> None:
-    """Show a guard's workers, or a lighthouse's replicas and quorum."""
-    of_lighthouse = {"--lighthouse": lighthouse, "--job": job, "--keys": keys}
+    """Show a job's progress, a guard's workers, or a lighthouse's replicas and quorum.
+
+    With --checkpoint-dir, this works on any host that has the directory. If the job is not running, it shows
+    how the job ended or when it was last seen, and exits with an error.
+    """
+    directory = click.get_current_context().meta.get(DIRECTORY_KEY)
+    of_lighthouse = {"--checkpoint-dir": directory, "--lighthouse": lighthouse, "--job": job, "--keys": keys}
     found = choose_guard(
         {"--guard": guard, "--config": config, "--socket": socket}, of_lighthouse, config, socket
     )
@@ -153,11 +160,15 @@ def status(
 
         show_status(found, timeout, watch=watch, json_wanted=json_wanted)
         return
+    if directory:
+        from procguard.cli.job_status import show_job
+
+        show_job(directory, job, keys, timeout, watch=watch, json_wanted=json_wanted)
+        return
     from procguard.cli.lighthouse_status import show
 
     try:
-        directory = click.get_current_context().meta.get(DIRECTORY_KEY)
-        show(lighthouse, job, keys, timeout, watch=watch, json_wanted=json_wanted, checkpoint_dir=directory)
+        show(lighthouse, job, keys, timeout, watch=watch, json_wanted=json_wanted)
     except LighthouseUnreachable as error:
         if lighthouse or lighthouse_env_is_set():
             raise

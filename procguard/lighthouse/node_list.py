@@ -156,11 +156,22 @@ class NodeList:
                 if not self.is_retired and request.presence is not Presence.VISITING:
                     answer = self._admit(answer._replace(stop_request=self._stop_request), request, now)
                 answer = answer._replace(directory=self._directory, lease_number=self._number)
+        if owner is not None and request.token == self._owner:
+            self._stop_request = self._stop_request or request.stop_request
+            answer = self._with_hosts(answer, now) if request.node_count else answer
         present, ranked, has_successor = self._count(now)
         outcome = self._outcome(request.job_id, now)
         self._outbox.send(
             peer,
             answer._replace(present=present, ranked=ranked, has_successor=has_successor, outcome=outcome),
+        )
+
+    def _with_hosts(self, answer: NodeListAnswer, now: float) -> NodeListAnswer:
+        alive = [each for each in self._launchers.values() if now - each.heard_at < SILENT_S]
+        alive.sort(key=lambda each: each.rank or 0)
+        return answer._replace(
+            nodes=tuple(each.host for each in alive if each.rank is not None),
+            spares=tuple(each.host for each in alive if each.rank is None),
         )
 
     def _doubts(self, request: NodeListRequest, now: float) -> bool:

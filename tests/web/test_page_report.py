@@ -35,10 +35,16 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
             journal.add(described(EventKind.FAILURE, "", [text], text, text)._replace(seconds=3), at + 8)
     journal.record.outcome = "finished"
     journal.record.facts = Facts(
-        hosts[0], {"PyTorch": hosts[1]}, "one_world", checkpoints=(Saved(20, 1e9 + 35),), checkpoints_written=4
+        hosts[0],
+        {"PyTorch": hosts[1]},
+        "one_world",
+        checkpoints=(Saved(20, 1e9 + 35),),
+        checkpoints_written=4,
     )
     (file := tmp_path / "report.html").write_text(render_page(build_report(HOSTILE[0], [journal.record])))
-    with browsers.page(browser, viewport={"width": width, "height": 900}, offline=True, timezone_id="UTC") as page:
+    with browsers.page(
+        browser, viewport={"width": width, "height": 900}, offline=True, timezone_id="UTC"
+    ) as page:
         requests = []
         page.on("request", lambda request: requests.append(request.url))
         page.goto(file.as_uri())

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import select
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,10 +22,12 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from procguard.admin.query import Observer
+from procguard.admin.stop_requests import request_file
 from procguard.agent.discovery import hosting
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.discovery.hosting import Hosting, Settings
 from procguard.agent.plan import digest
+from procguard.agent.status.stop_listener import StopListener, log_stop_request, terminate_launcher
 from procguard.client.lease_key import LeaseKey
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
@@ -45,7 +46,8 @@ from procguard.transport import address_file
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import try_decode
-from procguard.wire.node_list_messages import NodeListAnswer, Presence
+from procguard.wire.lease_record import LEASE_DIRECTORY
+from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest, Presence
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import RunEnd
@@ -134,6 +136,11 @@ class HostingThread:
             lambda: named.read() or (self.state.answer.directory if self.state.answer else ""),
             lambda: self.state.is_serving,
         )
+        self._stop_listener = StopListener(
+            lambda: self.recorder.directory if self.state.is_serving else "",
+            request_file(LEASE_DIRECTORY, settings.token),
+        )
+        self._stack.callback(self._stop_listener.close)
         self._storage, self._starter = JobThread("procguard-lease"), JobThread("procguard-lighthouse")
         self._thread = threading.Thread(target=self._run, name="procguard-hosting", daemon=True)
         self._thread.start()
@@ -151,6 +158,11 @@ class HostingThread:
     @property
     def is_open_to_network(self) -> bool:
         return self.keys is None and self._ports is not None and self._ports.bind != LOOPBACK
+
+    def hosts(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the nodes and the spares of a job with replicas, if this node hosts its lighthouse."""
+        answer = self.state.answer
+        return (answer.nodes, answer.spares) if answer else ((), ())
 
     def wait_until_joined(self, pause: Callable[[float], None] = time.sleep) -> Address:
         """Return the lighthouse's address once this launcher is part of the job.
@@ -256,13 +268,11 @@ class HostingThread:
         answer = self.state.answer
         if answer is not None and answer.stop_request and not (self._is_stop_requested or self._is_closed):
             self._is_stop_requested = True
-            _log.warning("Stopping the job at the request of %s", printable(answer.stop_request))
+            log_stop_request(answer.stop_request)
             self._stop_at = now + STOP_DELAY_S
             self.on_stop_request()
-        # A launcher without a handler is already exiting, and must still release the lease.
-        if now >= self._stop_at and callable(signal.getsignal(signal.SIGTERM)):
+        if now >= self._stop_at and terminate_launcher():
             self._stop_at = inf
-            os.kill(os.getpid(), signal.SIGTERM)
 
     def _handle_events(self, now: float) -> None:
         while not self._inbox.empty():
@@ -319,6 +329,8 @@ class HostingThread:
                 RECONNECT_S,
             )
         self._connections[address] = observer, now
+        if isinstance(message, NodeListRequest):
+            message = message._replace(stop_request=self._stop_listener.request)
         observer.send(message)
 
     # --- blocking effects

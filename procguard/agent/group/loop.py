@@ -39,6 +39,7 @@ from procguard.agent.spec import (
     WorkerSpec,
     WorkerState,
 )
+from procguard.agent.status.collector import one_world_collector
 from procguard.agent.workers.environment import assign_ranks
 from procguard.agent.workers.event_lines import EventLines
 from procguard.agent.workers.logs import DefaultLogsSpecs
@@ -187,10 +188,15 @@ class GroupLoop:
         self._monitor = WorkerMonitor(
             plan, state, self._hangs, directory, exchange_values, events, post, self._link, stack
         )
+        if not self._link.replica:
+            facts = one_world_collector(plan, self._link, self._rendezvous)
+            facts.awaited = self._monitor.awaited
+            stack.callback(facts.close)
         preparation = Preparation(
             spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
         )
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
+        self._link.snapshots = self._runner.snapshots
         self._runner.snapshots.on_restart_request = lambda why: post(machine.RestartRequested(why))
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console

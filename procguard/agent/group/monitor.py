@@ -32,6 +32,7 @@ from procguard.agent.workers.warm_policy import uses_standby
 from procguard.process.health.process_tree import owner_of
 from procguard.report.console.launch import log_lines
 from procguard.report.console.wording import event_line
+from procguard.report.facts import Awaited
 from procguard.system.threads import JobThread
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
@@ -121,6 +122,10 @@ class WorkerMonitor:
             lines, summary, lost_s = self._straggling.get()
             log_lines(event_line(self._hangs.last_step, line, STRAGGLER_HINT) for line in lines)
             self.reporter.straggled(summary, lost_s)
+
+    def awaited(self) -> Awaited | None:
+        """Return the rank that the others are waiting for. Thread-safe."""
+        return self._world.awaited() if self._world and self._state.pids else None
 
     def on_hang(self, hang: Hang, workers: Workers) -> machine.WorkerHangs | None:
         """Handle the timeout of a single worker.

@@ -107,6 +107,19 @@ class DeadlockMachine:
         return Deadlock(cause, _explain(cause, nodes), links)
 
 
+def awaited_rank(nodes: Iterable[NodeSample]) -> RankState | None:
+    """Return a rank that is not waiting while others are, which need not be a deadlock."""
+    samples = [each for node in nodes for each in node.ranks]
+    busy = [each for each in samples if not each.state.is_waiting]
+    if not 0 < len(busy) < len(samples):
+        return None
+    # A rank that has not answered in time may be waiting too.
+    found = min(busy, key=lambda each: (each.stopped_at_cpu_s is None, not each.state.stack, each.state.rank))
+    if found.stopped_at_cpu_s is None:
+        return found.state
+    return msgspec.structs.replace(found.state, condition="is suspended by a signal")
+
+
 def _links(nodes: Mapping[int, NodeSample]) -> Links:
     pairs = ((own, other) for own, node in nodes.items() for other in node.unreachable if other in nodes)
     return tuple(sorted({(min(pair), max(pair)) for pair in pairs}))

@@ -26,12 +26,14 @@ from procguard.agent.hangs.investigator import Stall
 from procguard.agent.hangs.links import Endpoints, LinkProbe
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.hangs.stragglers import Load, StragglerMachine, Windows
+from procguard.agent.hangs.wording import activity
 from procguard.agent.spec import Worker
 from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.report.facts import Awaited
 from procguard.system.decoding import resolved
 from procguard.system.threads import JobThread, map_concurrently
-from procguard.wire.messages import DATA_BYTES_MAX
+from procguard.wire.messages import DATA_BYTES_MAX, clipped
 
 PERIOD_S_MAX = 3.0
 PERIOD_PER_QUIET_S = 0.02
@@ -76,6 +78,7 @@ class _RoundWatch:
         self._window_began_at = time.monotonic()
         self._notes: dict[int, _Note] = {}
         self._serial, self._is_sampling = 0, False
+        self.awaited: Awaited | None = None
 
     def look_for_deadlock(self, pids: Mapping[int, int], step_s: float) -> Deadlock | None:
         found = list(
@@ -96,7 +99,14 @@ class _RoundWatch:
         samples = {node: note.sample for node, note in self._notes.items() if note.sample}
         return self._machine.observe(samples, step_s, time.monotonic())
 
+    def find_awaited(self, quiet_since: float) -> None:
+        state = deadlocks.awaited_rank(note.sample for note in self._notes.values() if note.sample)
+        self.awaited = state and Awaited(
+            state.rank, clipped(state.host), quiet_since, detail=clipped(activity(state))
+        )
+
     def withdraw_sample(self) -> None:
+        self.awaited = None
         if self._is_sampling:
             self._is_sampling = False
             self._machine.observe({}, 0.0, time.monotonic())
@@ -171,6 +181,10 @@ class WorldWatch:
         self._running = self._thread.submit(partial(self._run, watch, pids, status))
         self._running.add_done_callback(Future.result)  # logs any exception
 
+    def awaited(self) -> Awaited | None:
+        """Return the rank that the others are waiting for. Thread-safe."""
+        return self._watch.awaited if self._watch else None
+
     def close(self) -> None:
         self._end_round()
         self._thread.close(0.0)
@@ -181,8 +195,10 @@ class WorldWatch:
 
     def _run(self, watch: _RoundWatch, pids: Mapping[int, int], status: WorldStatus) -> None:
         if status.quiet_s >= deadlocks.quiet_limit_s(status.step_s):
+            quiet_since = time.time() - status.quiet_s
             if deadlock := watch.look_for_deadlock(pids, status.step_s):
                 self._report(watch.round, deadlock, status)
+            watch.find_awaited(quiet_since)
             return
         watch.withdraw_sample()
         if status.step is not None and (window := watch.end_window(status.step)):

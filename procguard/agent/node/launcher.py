@@ -23,6 +23,8 @@ from procguard.agent.node.group_thread import group_variables
 from procguard.agent.node.loop import NodeLoop, Reporter
 from procguard.agent.node.machine import is_spare_released, presence_after, spare_exit_code, unsaved_warning
 from procguard.agent.plan import JobPlan
+from procguard.agent.status.collector import FactCollector
+from procguard.agent.status.stop_listener import terminate_launcher
 from procguard.agent.workers.safe_packages import preloaded
 from procguard.agent.workers.standby import Standby
 from procguard.env import Address, TrainerSettings
@@ -74,7 +76,11 @@ def _run_with_external_lighthouse(plan: JobPlan, console: LaunchConsole, address
         recorder.follow(connect, plan.run_id, is_external=True)
         console.recorder = recorder
         _print_first_line(plan, console, address, is_serving=False)
-        code = _run_groups(plan, console, address, None)
+        with closing(FactCollector(plan, recorder)) as facts:
+            facts.follow(connect, plan.run_id)
+            if plan.max_nodes == 1:
+                facts.accept_stop_requests(lambda: console.is_stopped or terminate_launcher())
+            code = _run_groups(plan, console, address, None, facts)
         assert code is not None
         return code
 
@@ -104,6 +110,11 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
                     launch_id=plan.launch_id or name,
                     key_file=hosting.key_file,
                 )
+                facts = stack.enter_context(closing(FactCollector(plan, hosting.recorder)))
+                facts.hosts = hosting.hosts
+                facts.follow(
+                    partial(ZmqMemberTransport, address.host, address.port, hosting.keys), plan.run_id
+                )
                 console.has_left = True  # a stop signal does not end the job while this node has no rank
                 rank = _wait_for_rank(
                     hosting, pause, partial(_start_standbys, plan, address, standbys, stack)
@@ -113,7 +124,7 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
                 assert hosting.state.outcome is not None
                 return _exit_as_spare(plan, hosting.state.outcome, console, was_signaled=bool(ignored))
             ranked = replace(plan, node_rank=rank, is_rank_assigned=plan.node_rank is None)
-            if (code := _run_groups(ranked, console, address, hosting, standbys)) is not None:
+            if (code := _run_groups(ranked, console, address, hosting, facts, standbys)) is not None:
                 return code
 
 
@@ -150,6 +161,7 @@ def _run_groups(
     console: LaunchConsole,
     address: Address,
     hosting: HostingThread | None,
+    facts: FactCollector,
     standbys: Sequence[Standby] = (),
 ) -> int | None:
     with ExitStack() as stack:
@@ -157,7 +169,9 @@ def _run_groups(
             address.host, address.port, hosting.keys if hosting else _load_keys(plan)
         )
         reporter = stack.enter_context(closing(Reporter(transport)))
-        return NodeLoop(plan, console, address, stack, standbys).run(reporter, hosting)
+        loop = NodeLoop(plan, console, address, stack, standbys)
+        facts.groups = loop.links
+        return loop.run(reporter, hosting)
 
 
 def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:

@@ -85,6 +85,7 @@ class NodeLoop:
         """The latest run of each group's agent."""
         assert self._console.recorder is not None
         self._console.has_peers = plan.max_nodes > 1
+        self.links: dict[str, GroupLink] = {}
         self._group_console = GroupConsole(self._console, self._console.recorder, self._placements.keys())
         self._processes = stack.enter_context(ProcessManager())
         stack.callback(self._stop_groups)
@@ -223,6 +224,7 @@ class NodeLoop:
             plan.max_nodes,
             plan.gpus.index(placement.gpus[0]) if placement.gpus else 0,
         )
+        self.links[name] = link
         own_plan, standby = group_plan(plan, placement, self._lighthouse), self._standbys.pop(name, None)
         run = partial(run_group, own_plan, link, standby)
         self._threads[name] = GroupThread(link, run, self._inbox.put, self._threads.get(name))

@@ -6,6 +6,7 @@ import logging
 import os
 import select
 import socket
+import sys
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -26,6 +27,14 @@ from procguard.system.threads import start_thread
 POLL_S = 0.05
 WARNING_CHARS_MAX = 1000
 NO_RESTART = "its launcher is gone or too old"
+FRAMEWORKS = {
+    "torch": "PyTorch",
+    "transformers": "Transformers",
+    "accelerate": "Accelerate",
+    "lightning": "Lightning",
+    "pytorch_lightning": "Lightning",
+    "deepspeed": "DeepSpeed",
+}
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +62,7 @@ class SnapshotClient:
 
         ``on_restart`` is called on another thread when the launcher is about to restart the workers.
         """
-        messages.send(self._socket, Request(str(directory), ranks))
+        messages.send(self._socket, Request(str(directory), ranks, versions=_versions()))
         slots = [[Slot(each) for each in channel.receive(self._socket)[1]] for _ in range(ranks)]
         self._socket.settimeout(None)
         start_thread("procguard-snapshot-client", self._listen, on_restart)
@@ -122,6 +131,15 @@ class SnapshotClient:
                     self._obstacles.put(update.obstacle)
         self._can_restart = False
         self._obstacles.put(NO_RESTART)
+
+
+def _versions() -> dict[str, str]:
+    """Name only the frameworks that the script has imported."""
+    versions = {"Python": sys.version.partition(" ")[0]}
+    for module, name in FRAMEWORKS.items():
+        if version := getattr(sys.modules.get(module), "__version__", ""):
+            versions[name] = str(version)
+    return versions
 
 
 def socket_path() -> str | None:

@@ -24,7 +24,7 @@ from procguard.snapshots import channel
 from procguard.snapshots.server import messages
 from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate, WorkerUpdate
 from procguard.snapshots.server.peaks import MemoryPeaks
-from procguard.snapshots.server.store import SnapshotStore
+from procguard.snapshots.server.store import SnapshotStore, Training
 from procguard.snapshots.server.worker_writes import WorkerWrites
 from procguard.snapshots.server.writer import SnapshotWriter, logging_bugs
 from procguard.snapshots.storage.locations import Location, locate
@@ -41,6 +41,7 @@ class SnapshotServer:
     Attributes:
         stop_requested: becomes True when a worker reports that it is exiting on request.
         warnings: the workers' latest warning on each topic. It is empty once they have withdrawn it.
+        versions: those of the workers' Python and frameworks, by name.
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
         on_restart_request: gets a worker's reason, on another thread. ``answer_restart`` must follow.
     """
@@ -48,6 +49,7 @@ class SnapshotServer:
     def __init__(self, shutdown_timeout_s: float = inf) -> None:
         self.stop_requested = False
         self.warnings: dict[str, str] = {}
+        self.versions: dict[str, str] = {}
         self.has_begun_resume = False
         self.on_restart_request: Callable[[str], None] | None = None
         self._requesters = deque[socket.socket]()
@@ -97,6 +99,14 @@ class SnapshotServer:
     def next_buffer_bytes(self) -> int:
         """The memory that the workers would need for one more snapshot buffer each."""
         return self._store.next_buffer_bytes
+
+    @property
+    def training(self) -> Training | None:
+        return self._store.training
+
+    def newest_snapshot(self) -> tuple[int, float] | None:
+        """Return the newest snapshot's step, as the launcher counts, and its Unix time."""
+        return self._store.newest_snapshot()
 
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
@@ -187,6 +197,7 @@ class SnapshotServer:
 
     def _serve_request(self, connection: socket.socket, request: Request) -> None:
         self._report_directory(request.directory)
+        self.versions = request.versions or self.versions
         path = locate(request.directory)
         if self._store.is_new(path):
             with logging_bugs():

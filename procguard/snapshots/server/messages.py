@@ -51,6 +51,8 @@ class Request(Struct, frozen=True, omit_defaults=True):
     """The number of ranks on this node that need slots. 0 only announces the directory."""
     mirrors: bool = False
     """Whether this connection is for mirroring. It then has no ``ranks``."""
+    versions: dict[str, str] = {}
+    """The versions of the worker's Python and frameworks, which can differ from the launcher's."""
 
     def __post_init__(self) -> None:
         if not self.directory or b"\0" in os.fsencode(self.directory):

@@ -5,10 +5,17 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Collection
+from typing import NamedTuple
 
 from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.slots import SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
 from procguard.snapshots.storage.locations import Location
+
+
+class Training(NamedTuple):
+    path: Location
+    earlier_steps: int
+    """The steps of the script's earlier trainings, which the launcher's count includes."""
 
 
 class SnapshotStore:
@@ -19,6 +26,7 @@ class SnapshotStore:
         self._slots: dict[Location, list[Slot]] = {}
         self._mirrors: dict[Location, MirrorService] = {}
         self._earlier_steps: dict[Location, int] = {}
+        self._latest: Location | None = None
         self._in_use: set[Location] = set()
         """The directories that the workers have used since their last restart."""
         self._abandoned: set[Location] = set()
@@ -37,6 +45,7 @@ class SnapshotStore:
         count = ranks * SLOTS_PER_RANK
         with self._lock:
             self._in_use.add(path)
+            self._latest = self._latest if path in self._slots else path
             slots = self._slots.setdefault(path, [])
             while len(slots) < count:
                 slots.append(Slot())
@@ -62,6 +71,28 @@ class SnapshotStore:
     def record_earlier_steps(self, path: Location, steps: int) -> None:
         """Record that the launcher counts ``steps`` of earlier trainings before the one in ``path``."""
         self._earlier_steps[path] = steps
+
+    def newest_snapshot(self) -> tuple[int, float] | None:
+        """Return the latest training's newest step that all local ranks have sealed, and its Unix time."""
+        if (training := self.training) is None:
+            return None
+        with self._lock:
+            slots = self._slots.get(training.path, [])
+            by_rank = [
+                _sealed_at(slots[at : at + SLOTS_PER_RANK]) for at in range(0, len(slots), SLOTS_PER_RANK)
+            ]
+        step = max(
+            (step for first in by_rank[:1] for step in first if all(step in each for each in by_rank)),
+            default=None,
+        )
+        return None if step is None else (training.earlier_steps + step, by_rank[0][step])
+
+    @property
+    def training(self) -> Training | None:
+        """The training whose directory the workers have named last. It remains after ``close``."""
+        return (
+            None if self._latest is None else Training(self._latest, self._earlier_steps.get(self._latest, 0))
+        )
 
     @property
     def mirrored_step(self) -> int | None:
@@ -112,3 +143,10 @@ class SnapshotStore:
                     slot.close()
             while self._mirrors:
                 self._mirrors.popitem()[1].close()
+
+
+def _sealed_at(slots: list[Slot]) -> dict[int, float]:
+    """Return the Unix time of each step in ``slots``."""
+    return {
+        step: os.fstat(slot.descriptor).st_mtime for slot in slots if (step := slot.sealed_step()) is not None
+    }

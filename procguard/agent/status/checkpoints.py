@@ -1,0 +1,49 @@
+"""Finds the checkpoints of a launch in its directory, because any process on any node can publish one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.errors import UsageError
+from procguard.report.facts import CHECKPOINTS_MAX, Facts, Saved
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Damaged
+from procguard.system.decoding import resolved
+
+
+def with_new_checkpoints(
+    facts: Facts, directory: CheckpointDirectory, launched_at: float, *, earlier_steps: int, began_empty: bool
+) -> Facts:
+    """Return ``facts`` with what was published since ``facts.checkpoint``. Raises ``OSError``.
+
+    Args:
+        earlier_steps: the steps of the script's earlier trainings, which the launcher's count includes.
+        began_empty: whether the directory is known to have had no checkpoint before this launch.
+    """
+    found: list[Saved] = []
+    for step in directory.steps()[:CHECKPOINTS_MAX]:
+        if facts.checkpoint and facts.checkpoint.step == earlier_steps + step:
+            found.append(facts.checkpoint)
+            break
+        with suppress(Damaged, UsageError, msgspec.ValidationError):
+            at, number = directory.published_at(step), directory.number_of(step)
+            # A value that is out of range would make the whole record unreadable.
+            found.append(
+                msgspec.convert({"step": earlier_steps + step, "at": at, "number": number}, resolved(Saved))
+            )
+            if at < launched_at:
+                break
+    written, listed, previous = facts.checkpoints_written, facts.checkpoints, facts.checkpoint
+    for each in reversed(found):
+        if each.at >= launched_at and each not in listed:
+            # The numbers also count the checkpoints that were deleted between two polls.
+            before = previous.number if previous else 0 if began_empty else each.number
+            is_next_training = previous is not None and previous.step <= earlier_steps > 0
+            written += max(1, each.number - (0 if is_next_training else before))
+            listed = (*listed, each)[-CHECKPOINTS_MAX:]
+        previous = each
+    newest = previous if found or earlier_steps else None
+    return replace(facts, checkpoint=newest, checkpoints=listed, checkpoints_written=written)

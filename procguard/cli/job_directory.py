@@ -1,0 +1,111 @@
+"""Reads what a checkpoint directory shows of its newest launch, and decides whether that still runs."""
+
+from __future__ import annotations
+
+import socket
+import time
+from math import inf
+
+from procguard.env import Address, parse_address
+from procguard.errors import UsageError
+from procguard.lighthouse.lease import read_lease
+from procguard.report import store
+from procguard.report.record import LaunchRecord
+from procguard.report.recorder import WRITE_S
+from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.system.network.addresses import LOOPBACK
+from procguard.wire.lease_record import LeaseRecord
+
+POLL_S = 0.25
+FRESH_S = WRITE_S + 1.0
+SILENT_S = 15.0
+"""A job that was seen to write counts as running for this long, which covers slow storage."""
+CLOCK_SKEW_S_MAX = 3600.0
+
+
+class JobDirectory:
+    """The constructor and ``refresh`` raise ``UsageError`` if the directory cannot be read.
+
+    Attributes:
+        launch: the name of the newest launch, or empty if there is none.
+        record: its record, or None if that is missing or unreadable.
+        changed_at: the monotonic time at which ``refresh`` last saw a launcher's write.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name, self.location = name, locate(name)
+        self.storage = storage_at(self.location, store.RETRY_S)
+        self.launch = ""
+        self.record: LaunchRecord | None = None
+        self.lease: LeaseRecord | None = None
+        self._read()
+        self.changed_at = -inf
+
+    def refresh(self) -> None:
+        before = self._version()
+        self._read()
+        if self._version() != before:
+            self.changed_at = time.monotonic()
+
+    @property
+    def held_lease(self) -> LeaseRecord | None:
+        """The lease, unless its holder has released it. A holder that was killed has not."""
+        return self.lease if self.lease and self.lease.address and not self.lease.is_released else None
+
+    @property
+    def lighthouse(self) -> Address | None:
+        """The address of the job's lighthouse, unless it has none that this host could reach."""
+        if (lease := self.held_lease) is None:
+            return None
+        address = parse_address(lease.address)
+        # A job on one node writes its lease once, and listens only on loopback.
+        is_private = address.host == LOOPBACK and not lease.is_shared and lease.host != socket.gethostname()
+        return None if is_private else address
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.record is not None and self.record.outcome is None
+
+    @property
+    def is_running(self) -> bool:
+        if self.record and self.is_unfinished and abs(time.time() - self.record.updated_at) < FRESH_S:
+            return True
+        return (self.is_unfinished or bool(self.held_lease)) and time.monotonic() - self.changed_at < SILENT_S
+
+    def await_write(self, timeout_s: float) -> None:
+        """If it is unclear whether the job runs, wait for its next write, because clocks can differ."""
+        deadline = time.monotonic() + timeout_s
+        while not self.is_running and time.monotonic() < deadline:
+            is_recent = self.record is not None and time.time() - self.record.updated_at < CLOCK_SKEW_S_MAX
+            if not (self.held_lease or (self.is_unfinished and is_recent)):
+                return
+            time.sleep(POLL_S)
+            self.refresh()
+
+    def why_not_running(self) -> str:
+        start, end = f"no job is running in {self.name!r}", self.lease.outcome if self.lease else None
+        if self.launch and self.record is None:
+            return f"the newest record in {self.name!r} is damaged or from a newer release. Upgrade ProcGuard"
+        if self.record and self.record.outcome:
+            return f"{start}: the last one has exited (outcome: {self.record.outcome})"
+        if self.record or self.held_lease:
+            return f"{start}: no node writes to it. If it is a copy, pass the original"
+        if self.lease:
+            return f"{start}: the last one has exited" + (
+                f" (outcome: {end.outcome.name.lower()})" if end else ""
+            )
+        return f"no job is recorded in {self.name!r}. Check the path, and that procguard-run has started its workers"
+
+    def _version(self) -> object:
+        serial = self.record.serial if self.record and self.is_unfinished else None
+        return self.launch, serial, self.lease and self.lease.number
+
+    def _read(self) -> None:
+        try:
+            self.launch = max(store.launch_names(self.storage), default="")
+            self.record = store.read_launch(self.storage, self.launch) if self.launch else None
+            self.lease = read_lease(self.location, self.lease.number if self.lease else 0)
+        except OSError as error:
+            raise UsageError(
+                f"--checkpoint-dir: cannot read {self.name!r}: {error.strerror or error}"
+            ) from None
