@@ -51,7 +51,9 @@ SUBCOMMANDS = {
         "procguard.demo.command", "demo", "Run a small training job and inject replica failures."
     ),
     "drain": Subcommand(
-        "procguard.cli.lighthouse_drain", "drain", "Stop a replica gracefully after its next step."
+        "procguard.cli.lighthouse_drain",
+        "drain",
+        "Stop a job or a replica gracefully, or move the ranks of a host.",
     ),
     "events": Subcommand(_GUARD, "events", "Show a guard's event log."),
     "failures": Subcommand(_FAILURES, "failures", "List failures with their causes and costs."),
@@ -71,7 +73,7 @@ SUBCOMMANDS = {
     "status": Subcommand(
         _STATUS_AND_KILL,
         "status",
-        "Show the status of a guard or a lighthouse.",
+        "Show the status of a job, a guard or a lighthouse.",
     ),
     "stop": Subcommand(_GUARD, "stop", "Stop a guard's workers without restarting them."),
     "tasks": Subcommand(_GUARD, "tasks", "Show the tasks assigned to each worker."),

@@ -27,8 +27,8 @@ def request_stop(job: JobDirectory, reason: str, timeout_s: float, *, waits: boo
     if not _recipient(job):
         if job.is_running:
             raise UsageError(
-                f"the job in {job.name!r} accepts no stop request, because its nodes meet at a separate server "
-                "or it runs an earlier release. Send SIGTERM to each of its procguard-run processes instead"
+                f"the job in {job.name!r} accepts no stop request, because its nodes meet at a separate "
+                "server or it runs an earlier release. Send SIGTERM to each procguard-run instead"
             )
         raise LighthouseUnreachable(job.why_not_running())
     text = clipped(f"{sender_name()}: {reason}" if reason else sender_name())
@@ -37,8 +37,8 @@ def request_stop(job: JobDirectory, reason: str, timeout_s: float, *, waits: boo
             _Request(job, text, cleanup).follow(TAKEOVER_S + timeout_s, waits=waits)
     except OSError as error:
         raise UsageError(
-            f"cannot write a stop request to {job.name!r}: {error.strerror or error}. {PERMISSION_HINT}. Send "
-            "SIGTERM to its procguard-run instead"
+            f"cannot write a stop request to {job.name!r}: {error.strerror or error}. {PERMISSION_HINT}. "
+            "Send SIGTERM to its procguard-run instead"
         ) from None
 
 
@@ -95,6 +95,11 @@ class _Request:
     def _has_exited(self) -> bool:
         job = self._job
         if job.launch != self._launch and _recipient(job) != self._file:
+            if not self._is_accepted:
+                raise LighthouseUnreachable(
+                    f"the job in {job.name!r} ended without taking the request, and a later launch has "
+                    "started. Repeat the command to stop that launch"
+                )
             return True
         if self._file.startswith(LEASE_DIRECTORY):
             if job.held_lease:

@@ -16,6 +16,7 @@ import click
 from procguard.admin.query import as_json
 from procguard.cli import health, incidents, worker_failures
 from procguard.cli.failure_sources import REPORTS_MAX, FailureData, FailureSource, find_sources, query_sources
+from procguard.cli.job_directory import JobDirectory
 from procguard.cli.report import report_page
 from procguard.cli.status_and_kill import (
     DIRECTORY_KEY,
@@ -28,6 +29,7 @@ from procguard.cli.stored_report import stored_report
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.guard.cli.find_guard import guard_flags, not_empty
 from procguard.guard.cli.guard_verbs import width_of_terminal
+from procguard.report.totals import mode_of
 from procguard.system.text import printable
 
 REPORTS_SHOWN_MAX = 5
@@ -167,7 +169,7 @@ def report(
     """Print a report of failures, their causes, and their cost.
 
     DIR is a job's checkpoint directory or bucket URL. Its report covers all launches. --checkpoint-dir prints
-    that report too, unless the job is running.
+    that report too, unless a job with replicas is running.
 
     Without DIR, the report is in Markdown. With a guard, it includes the last output of the most recently
     failed workers. Example: procguard report > report.md
@@ -176,7 +178,7 @@ def report(
         raise UsageError("--json and --html cannot be combined; choose one")
     if (flagged := click.get_current_context().meta.get(DIRECTORY_KEY)) and directory is None:
         with suppress(LighthouseUnreachable):  # the job was killed
-            if options["lighthouse"] and not (json_wanted or html_wanted):
+            if options["lighthouse"] and not (json_wanted or html_wanted or _is_one_world(flagged)):
                 _print_live_report(options)
                 return
         directory, options = flagged, {}
@@ -190,6 +192,12 @@ def report(
     if json_wanted or html_wanted:
         raise UsageError("--json and --html need DIR, the job's checkpoint directory: procguard report DIR")
     _print_live_report(options)
+
+
+def _is_one_world(directory: str) -> bool:
+    """The lighthouse of such a job does not know its steps or its workers' failures."""
+    record = JobDirectory(directory).record
+    return record is not None and mode_of([record]) == "one_world"
 
 
 def _print_live_report(options: dict[str, Any]) -> None:

@@ -94,7 +94,7 @@ class JobDirectory:
             return f"{start}: the last one has exited" + (
                 f" (outcome: {end.outcome.name.lower()})" if end else ""
             )
-        return f"no job is recorded in {self.name!r}. Check the path, and that procguard-run has started its workers"
+        return f"no job is recorded in {self.name!r}. Check the path, and that its workers have started"
 
     def _version(self) -> object:
         serial = self.record.serial if self.record and self.is_unfinished else None

@@ -35,6 +35,7 @@ class LaunchStatus(Struct):
     spares: tuple[str, ...] | None = None
     snapshot: Saved | None = None
     checkpoint: Saved | None = None
+    is_checkpoint_failing: bool = False
     steps_at_risk: int = 0
     failures: int = 0
     goodput: float | None = None
@@ -50,6 +51,8 @@ def status_of(record: LaunchRecord | None, on_disk: Saved | None, *, is_running:
     checkpoint = max(filter(None, (record.facts.checkpoint, on_disk)), key=lambda each: each.at, default=None)
     facts, report = replace(record.facts, checkpoint=checkpoint), build_report("", [record])
     step = record.step or (checkpoint.step if checkpoint else 0)
+    if record.outcome is None and report.mode == "one_world" and facts.snapshot:
+        step = max(step, facts.snapshot.step)  # the launcher polls the two at different moments
     status = LaunchStatus(
         _state(record, is_running=is_running),
         is_running,
@@ -71,6 +74,7 @@ def status_of(record: LaunchRecord | None, on_disk: Saved | None, *, is_running:
         hosts = dict.fromkeys(host for each in record.members.values() for host in each.hosts)
         status.nodes, status.spares = facts.nodes or tuple(hosts), facts.spares if facts.nodes else None
         status.snapshot, status.awaited = facts.snapshot, facts.awaited
+        status.is_checkpoint_failing = facts.is_checkpoint_failing
     return status
 
 
@@ -119,6 +123,8 @@ def _rows(status: LaunchStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.snapshot:
         yield "Last snapshot", _saved(status.snapshot, now)
     yield "Last checkpoint", _saved(status.checkpoint, now)
+    if status.is_checkpoint_failing:
+        yield "", "writing is failing; the job's console has the error"
     if status.is_running or (status.steps_at_risk and status.state != "finished"):
         yield "Work at risk" if status.is_running else "Work lost", _unsaved(status)
     ratio = "" if status.goodput is None else f", {format_percent(status.goodput)} goodput"

@@ -114,8 +114,8 @@ def drain(
         if replica is not None or job:
             ignored = f"--job {job!r}" if replica is None else repr(replica)
             raise UsageError(
-                f"--whole-job stops everything that runs in {directory!r}, so {ignored} would have no effect; "
-                "remove one of them"
+                f"--whole-job stops everything that runs in {directory!r}, so {ignored} would have no "
+                "effect; remove one of them"
             )
         _drain_job(JobDirectory(directory), keys, reason, timeout_s, waits=not no_wait)
         return

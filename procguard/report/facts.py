@@ -53,6 +53,8 @@ class Facts(Struct, frozen=True):
     checkpoints: Annotated[tuple[Saved, ...], _BOUNDED] = ()
     """The last ``CHECKPOINTS_MAX`` checkpoints that this launch wrote, oldest first."""
     checkpoints_written: UInt63 = 0
+    is_checkpoint_failing: bool = False
+    """Whether the last write of a checkpoint failed or is stalled."""
     awaited: Awaited | None = None
     stop_token: Text = ""
     """Addresses a stop request to the launcher of a job on one node. Cleared once it has stopped."""

@@ -103,7 +103,8 @@ class FactCollector:
             if self.hosts is not None:
                 self._set_hosts(*self.hosts())
             if not self._has_replicas:
-                self._recorder.set_facts(awaited=self.awaited())
+                is_failing = any(each.is_checkpoint_failing for each in self._servers())
+                self._recorder.set_facts(awaited=self.awaited(), is_checkpoint_failing=is_failing)
 
     def _servers(self) -> list[SnapshotServer]:
         return [link.snapshots for link in tuple(self.groups.values()) if link.snapshots]
@@ -181,7 +182,8 @@ class FactCollector:
         if self.hosts is None:
             self._set_hosts(*nodes_and_spares(job))
         if self._has_replicas:
-            self._recorder.set_facts(awaited=awaited_rank(job, time.time()))
+            is_failing = bool(job.saved and job.saved.is_failing)
+            self._recorder.set_facts(awaited=awaited_rank(job, time.time()), is_checkpoint_failing=is_failing)
 
 
 def one_world_collector(plan: JobPlan, link: GroupLink, rendezvous: object) -> FactCollector:

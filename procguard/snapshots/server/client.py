@@ -104,6 +104,9 @@ class SnapshotClient:
     def announce_write_time(self, write_s: float) -> None:
         self._update(WorkerUpdate(write_s=write_s))
 
+    def announce_write_status(self, *, is_failing: bool) -> None:
+        self._update(WorkerUpdate(write_failing=is_failing))
+
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""
         self._update(WorkerUpdate(stopped=True))

@@ -50,7 +50,7 @@ class SnapshotServer:
         self.stop_requested = False
         self.warnings: dict[str, str] = {}
         self.versions: dict[str, str] = {}
-        self.has_begun_resume = False
+        self.has_begun_resume = self.is_checkpoint_failing = False
         self.on_restart_request: Callable[[str], None] | None = None
         self._requesters = deque[socket.socket]()
         self._store = SnapshotStore()
@@ -207,7 +207,7 @@ class SnapshotServer:
             mirror_service.serve_trainer(connection)
             return
         if request.ranks:  # the new workers resume, which writes whatever is still needed
-            self.has_begun_resume = True
+            self.has_begun_resume, self.is_checkpoint_failing = True, False
             if self._peaks is not None:
                 self._peaks.expect_growth()
             mirror_service.end_session()
@@ -247,6 +247,8 @@ class SnapshotServer:
             self._worker_writes.record_progress()
         elif update.write_s is not None:
             self._worker_writes.record_duration(update.write_s)
+        elif update.write_failing is not None:
+            self.is_checkpoint_failing = update.write_failing
         elif update.warning is not None:
             self.warnings[update.warning[0]] = update.warning[1]
 

@@ -80,6 +80,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """The worker's own write of a checkpoint has just made progress."""
     write_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     """How long the worker needs for its part of a checkpoint, as measured by the one that it has written."""
+    write_failing: bool | None = None
+    """Whether the worker's last write of a checkpoint failed or is stalled."""
 
 
 class ServerUpdate(Struct, frozen=True, omit_defaults=True):

@@ -38,7 +38,9 @@ function lanesOf({ spans, incidents }) {
   const lanes = new Map();
   const laneOf = (host) => lanes.get(host) ?? lanes.set(host, { spans: [], incidents: [] }).get(host);
   for (const one of spans) laneOf(one.host).spans.push(one);
-  incidents.forEach((one, index) => one.hosts.forEach((host) => laneOf(host).incidents.push({ ...one, index })));
+  const activeAt = (at) => new Set(spans.filter((one) => one.began_at <= at && at <= one.ended_at).map((one) => one.host));
+  const affected = (one) => (one.kind === "stall" && one.hosts.length === 0 ? activeAt(one.at) : one.hosts);
+  incidents.forEach((one, index) => affected(one).forEach((host) => laneOf(host).incidents.push({ ...one, index })));
   return [...lanes].sort(([a, x], [b, y]) => y.incidents.length - x.incidents.length || a.localeCompare(b, "en", { numeric: true }));
 }
 
@@ -77,7 +79,7 @@ function StepChart({ report }) {
     <div class="plot">
       ${ticks.map((step) => html`<p class="step-tick" style=${{ top: `${y(step)}%` }}><span>${count(step)}</span></p>`)}
       <svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label=${`Steps ${count(steps[0])} to ${count(steps.at(-1))} over time`}>
-        ${lines.map((points) => html`<polygon points=${`${x(points[0][0])},100 ${corners(points)} ${x(points.at(-1)[0])},100`} /><polyline points=${corners(points)} />`)}
+        ${lines.map((points) => html`<polyline points=${corners(points)} />`)}
       </svg>
       ${report.incidents.map((one, index) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${index}`}
         title=${`Step ${count(one.step)}: ${clean(one.root_cause || one.cause)}`} style=${between(one.at, endOf(one))}>${badge(report, index)}</a>`)}

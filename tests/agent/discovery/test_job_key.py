@@ -6,6 +6,7 @@ import getpass
 import json
 import socket
 import sys
+from importlib.metadata import version
 
 import pytest
 
@@ -138,6 +139,9 @@ def test_drain_saves_the_last_step_of_one_world(job, tmp_path):
     job.until(lambda: len(job.lines("steps")) > 10, within_s=LONG_DEADLINE_S)
     result = procguard("drain", f"--checkpoint-dir={tmp_path / 'shared'}", "--whole-job")
     assert job.wait(nodes) == [143, 143], job.logs()
+    report = json.loads(procguard("report", str(tmp_path / "shared"), "--json").stdout)
+    assert report["checkpoints"][-1]["step"] == int(job.lines("steps")[-1])
+    assert report["versions"]["PyTorch"].startswith(version("torch"))
     assert f"checkpoint has step {job.lines('steps')[-1]}\n" in result.stdout, job.logs()
     for node in nodes:
         node.expect("Stopped at step")
