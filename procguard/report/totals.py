@@ -108,6 +108,7 @@ def losses(report: Report) -> dict[str, float]:
     if report.mode == "one_world":
         paused[CATEGORIES["restart"]] += paused.pop(CATEGORIES["healing"])
         return paused
+    del paused[CATEGORIES["stragglers"]]  # only a job without replicas measures them
     return paused | {"Fewer replicas": report.reduced_s}
 
 

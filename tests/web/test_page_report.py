@@ -54,7 +54,7 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
 
         assert page.inner_text("h1") == "Finished at step 35"
         assert texts(".facts dd") == ["53.1 %", "1 min 4 s", "30 s", "6", "0", "4", "step 20"]
-        assert texts(".lost li :last-child") == ["18 s", "12 s", "none", "none"]
+        assert texts(".lost li :last-child") == ["18 s", "12 s", "none", "none", "none"]
         assert "Replica" not in texts("th")
         assert texts(".about")[0].startswith(f"{HOSTILE[0]} · 9 Sep")
         assert texts(".about")[0].endswith(f"PyTorch {HOSTILE[1]}")
