@@ -1,8 +1,8 @@
-"""What each kind of failure costs the README's script under ``procguard-run --replicas 2``.
+"""What a crash of the lighthouse or of all replicas costs the quickstart's script, with two replicas.
 
 The script has default settings, logs its commits, and trains until the benchmark ends. The faults follow one
-another in one job, each after both replicas have trained together again. Where a fault ends the launcher, the
-benchmark immediately runs the same command again.
+another in one job, each after both replicas have trained together again. ``benchmarks.one_world`` measures
+the faults that all modes have in common.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 import click
 import psutil
 
-from benchmarks.readme_job import REPLICAS, Event, Job, instrumented, running
+from benchmarks.quickstart_job import REPLICAS, Event, Job, instrumented, running
 from benchmarks.report import MEDIAN_SAMPLES, Case, new_report
 
 EPOCHS = 1_000_000
@@ -27,8 +27,6 @@ STEADY_STEPS = 150
 OPTIMIZER_STEP = """\
         if optimizer.step():
             log("commit", step=manager.current_step(), members=manager.num_participants())
-        while os.path.exists(f"hang-{REPLICA}"):
-            time.sleep(0.05)
 """
 
 
@@ -54,11 +52,6 @@ def _trainer(job: Job, replica: int) -> int:
     return int(next(each["pid"] for each in reversed(job.events("commit")) if each["replica"] == replica))
 
 
-def _await_survivor(job: Job) -> None:
-    since = time.time()
-    job.wait(lambda: any(each["members"] == 1 for each in job.events("commit", since)), "the survivor's step")
-
-
 def _await_both(job: Job) -> None:
     since = time.time()
     job.wait(
@@ -70,24 +63,7 @@ def _await_both(job: Job) -> None:
     )
 
 
-def crash(job: Job, victim: int) -> None:
-    os.kill(_trainer(job, victim), signal.SIGKILL)
-
-
-def freeze(job: Job, victim: int) -> None:
-    os.kill(pid := _trainer(job, victim), signal.SIGSTOP)
-    _await_survivor(job)
-    with suppress(ProcessLookupError):  # its agent may have replaced it
-        os.kill(pid, signal.SIGCONT)
-
-
-def hang(job: Job, victim: int) -> None:
-    (marker := job.directory / f"hang-{victim}").touch()
-    _await_survivor(job)
-    marker.unlink()
-
-
-def crash_lighthouse(job: Job, victim: int) -> None:
+def crash_lighthouse(job: Job) -> None:
     def lighthouses() -> list[psutil.Process]:
         found = []
         for child in psutil.Process(job.launcher.pid).children():
@@ -101,25 +77,12 @@ def crash_lighthouse(job: Job, victim: int) -> None:
     time.sleep(3)  # the replicas use their cached quorum until they have reconnected
 
 
-def crash_all(job: Job, victim: int) -> None:
+def crash_all(job: Job) -> None:
     for pid in [_trainer(job, replica) for replica in range(REPLICAS)]:
         os.kill(pid, signal.SIGKILL)
 
 
-def preempt(job: Job, victim: int) -> None:
-    job.launcher.terminate()
-    job.launcher.wait()
-    job.launch()
-
-
-FAULTS: dict[str, Callable[[Job, int], None]] = {
-    "crash": crash,
-    "freeze": freeze,
-    "hang": hang,
-    "lighthouse": crash_lighthouse,
-    "all": crash_all,
-    "preemption": preempt,
-}
+FAULTS: dict[str, Callable[[Job], None]] = {"lighthouse": crash_lighthouse, "all": crash_all}
 
 
 @click.command(context_settings={"show_default": True})
@@ -127,15 +90,15 @@ FAULTS: dict[str, Callable[[Job, int], None]] = {
 @click.option("--trials", type=click.IntRange(1), default=MEDIAN_SAMPLES, help="Faults of each kind.")
 @click.option("--fault", "faults", type=click.Choice(list(FAULTS)), multiple=True, default=list(FAULTS))
 def main(*, as_json: bool, trials: int, faults: Sequence[str]) -> None:
-    """Measure the pause and the lost steps that each kind of failure causes in the README's script."""
+    """Measure the pause and the lost steps after a crash of the lighthouse or of all replicas."""
     costs: dict[str, list[Cost]] = {fault: [] for fault in faults}
     with running(instrumented(OPTIMIZER_STEP, EPOCHS), ranks=1) as job:
         _await_both(job)
         steady = [each["at"] for each in job.events("commit") if each["replica"] == 0][-STEADY_STEPS:]
-        for trial in range(trials):
+        for _ in range(trials):
             for fault in faults:
                 fault_at = time.time()
-                FAULTS[fault](job, trial % REPLICAS)
+                FAULTS[fault](job)
                 _await_both(job)
                 costs[fault].append(cost_of(job.events("commit", fault_at - 1), fault_at))
                 click.echo(f"{fault}: {costs[fault][-1]}", err=True)

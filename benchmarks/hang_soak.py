@@ -16,7 +16,7 @@ import click
 import psutil
 
 from benchmarks.loops.descendants import kill_descendants_on_exit
-from benchmarks.readme_job import REPLICAS, Job, running
+from benchmarks.quickstart_job import REPLICAS, Job, running
 from benchmarks.report import Case, Target, new_report
 from benchmarks.soak import busy_processes
 

@@ -21,6 +21,7 @@ NOTES = HERE / "document" / "notes"
 DOCS = HERE.parent / "docs"
 SUMMARY = re.compile(r"(?<=<!-- written by make bench -->\n).*?(?=<!-- -->)", re.DOTALL)
 RANGE_WORDS = {"README.md": "to", "README.zh-CN.md": "至"}
+TRANSLATIONS = {"README.zh-CN.md": {"more than": "超过", "not measured": "未测量"}}
 
 
 def generated() -> dict[Path, str]:
@@ -32,21 +33,29 @@ def generated() -> dict[Path, str]:
     for readme in HERE.parent.glob("README*.md"):
         template = NOTES / readme.name.replace("README", "headline")
         table = markdown.render(template.read_text("utf-8"), reports, RANGE_WORDS[readme.name]).strip()
-        files[readme] = f"{table}\n".join(SUMMARY.split(readme.read_text("utf-8")))
+        for english, translated in TRANSLATIONS.get(readme.name, {}).items():
+            table = table.replace(english, translated)
+        files[readme] = _fill(readme.read_text("utf-8"), table.split("<!-- -->"))
     return files
+
+
+def _fill(readme: str, passages: Sequence[str]) -> str:
+    """Replace the README's generated passages, in order."""
+    remaining = iter(passages)
+    return SUMMARY.sub(lambda _: f"{next(remaining).strip()}\n", readme)
 
 
 @click.command()
 @click.option("--measure", "measures", is_flag=True, help="Run the benchmarks first.")
 @click.option(
     "--only",
-    type=click.Choice([benchmark.name for benchmark in SUITE]),
+    type=click.Choice(sorted({name for benchmark in SUITE for name in (benchmark.name, benchmark.module)})),
     multiple=True,
     help="Run only this benchmark and keep the other reports. Repeatable.",
 )
 def main(*, measures: bool, only: Sequence[str]) -> None:
     """Generate docs/benchmarks.md and the README tables from the saved reports."""
-    chosen = [benchmark for benchmark in SUITE if benchmark.name in only or not only]
+    chosen = [benchmark for benchmark in SUITE if {benchmark.name, benchmark.module} & {*only} or not only]
     failed = measure_all(chosen) if measures or only else []
     if find_spec("matplotlib"):
         from benchmarks.document.plots import draw

@@ -4,7 +4,7 @@ Each trial starts a new job (``vs_torchft_trainer.py``) and kills, stops, or han
 sample of each metric, which is defined identically for all libraries. A survivor that exits with an error
 is restarted, as a launcher would do, and counted.
 
-The ``readme`` setting instead hangs the README's script under ``procguard-run``, without timeout settings.
+The ``quickstart`` setting instead hangs that tutorial's script under ``procguard-run``, with its defaults.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from benchmarks import readme_job
+from benchmarks import quickstart_job
 from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.loops.journal import Event, Reader, path_of
 from benchmarks.managers import PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD, lighthouse_for
@@ -42,7 +42,7 @@ POLL_S = 0.02
 LOG_TAIL = 2000
 SIGNALS = {"hang": signal.SIGUSR1, "stop": signal.SIGSTOP, "kill": signal.SIGKILL}
 METRICS = ("first error", "new quorum", "recovered")
-README, README_RECOVERY_S = "readme", 20.0
+QUICKSTART, QUICKSTART_RECOVERY_S = "quickstart", 20.0
 
 
 class Scenario(NamedTuple):
@@ -188,14 +188,18 @@ def add(report: Report, scenario: Scenario, outcomes: Sequence[Outcome], limit_s
         )
 
 
-def add_readme_hangs(report: Report, trials: int) -> None:
-    """Hang the README's script, with one and two ranks per replica."""
+def add_quickstart_hangs(report: Report, trials: int) -> None:
+    """Hang the quickstart's script, with one and two ranks per replica."""
     for ranks in (1, 2):
-        seconds, errors = zip(*[readme_job.hang_trial(ranks, seed) for seed in range(trials)], strict=True)
-        name = f"hang, README script, {ranks} per replica"
-        report.cases.append(Case.of(f"{name}: recovered", readme_job.REPLICAS, [1000 * s for s in seconds]))
+        seconds, errors = zip(
+            *[quickstart_job.hang_trial(ranks, seed) for seed in range(trials)], strict=True
+        )
+        name = f"hang, quickstart, {ranks} per replica"
+        report.cases.append(
+            Case.of(f"{name}: recovered", quickstart_job.REPLICAS, [1000 * s for s in seconds])
+        )
         report.targets.append(
-            Target.at_most(f"the longest recovery in seconds ({name})", README_RECOVERY_S, max(seconds))
+            Target.at_most(f"the longest recovery in seconds ({name})", QUICKSTART_RECOVERY_S, max(seconds))
         )
         report.targets.append(
             Target.at_most(f"the largest weight error in units of 1e-6 ({name})", 1, 1e6 * max(errors))
@@ -207,7 +211,7 @@ def add_readme_hangs(report: Report, trials: int) -> None:
 @click.option("--trials", type=click.IntRange(1), default=MEDIAN_SAMPLES, help="Jobs per scenario.")
 @click.option("--fault", "faults", type=click.Choice(list(SIGNALS)), multiple=True, default=list(SIGNALS))
 @click.option(
-    "--settings", type=click.Choice([*SETTINGS, README]), multiple=True, default=[*SETTINGS, README]
+    "--settings", type=click.Choice([*SETTINGS, QUICKSTART]), multiple=True, default=[*SETTINGS, QUICKSTART]
 )
 @click.option("--limit", "limit_s", default=200.0, help="Seconds to observe a job after the fault.")
 def main(
@@ -215,10 +219,10 @@ def main(
 ) -> None:
     """Measure how quickly training resumes after a replica fails, compared with torchft."""
     if not IS_INSTALLED:
-        raise click.ClickException("torchft is not installed: pip install 'procguard[torchft]'")
+        raise click.ClickException("torchft is not installed: pip install '.[torchft]'")
     report = new_report("vs_torchft")
     scenarios = [
-        Scenario(*key) for key in product(faults, (PROCGUARD, TORCHFT), settings) if README not in key
+        Scenario(*key) for key in product(faults, (PROCGUARD, TORCHFT), settings) if QUICKSTART not in key
     ]
     if DEFAULT in settings:
         scenarios += [Scenario(fault, TORCHFT_ON_PROCGUARD, DEFAULT) for fault in faults if fault != "hang"]
@@ -229,8 +233,8 @@ def main(
     with kill_descendants_on_exit():
         for plan, overlap in ((quick, False), (slow, True)):
             run_trials((trial(one, seed, limit_s, results[one]) for one, seed in plan), overlap=overlap)
-        if README in settings and "hang" in faults:
-            add_readme_hangs(report, trials)
+        if QUICKSTART in settings and "hang" in faults:
+            add_quickstart_hangs(report, trials)
     for scenario, outcomes in results.items():
         add(report, scenario, outcomes, limit_s)
     report.show(as_json)

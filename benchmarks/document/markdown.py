@@ -1,6 +1,7 @@
 """Fills a Markdown template with measurements. Pure.
 
 ``{{commit}}`` becomes the commit of the page, at which most of the reports were measured.
+``{{commit; benchmark; ...}}`` becomes the commits of those reports.
 ``{{benchmark}}`` becomes the command of a report, and its commit if that is not the page's.
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
 ``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
@@ -17,6 +18,7 @@ from typing import Any
 
 Json = Mapping[str, Any]
 PLACEHOLDER = re.compile(r"\{\{(.+?)\}\}")
+MINUTES_FROM_S = 300
 
 
 def render(template: str, reports: Mapping[str, Json | None], range_word: str = "to") -> str:
@@ -30,7 +32,8 @@ def render(template: str, reports: Mapping[str, Json | None], range_word: str = 
         if benchmark == "goals":
             return _goals(measured, selector, commit)
         if benchmark == "commit":
-            return commit
+            commits = [each["commit"] for name in selector if (each := reports[name])]
+            return ", ".join(dict.fromkeys(commits)) if selector else commit
         report = reports[benchmark]
         if report is None:
             return "not measured" if selector else f"Run `make bench ONLY={benchmark}` to measure this."
@@ -60,16 +63,24 @@ def find(report: Json, name: str, *qualifiers: str) -> Json:
 def result(case: Json, range_word: str = "to") -> str:
     """Format the median, or the range if there is no median, and any trials that were cut off."""
     if not case["n"]:
-        return f"not within {case['limit_s']:g} s"
+        return _without_samples(case["limit_s"])
     values = [case["min"], case["max"]] if case["p50"] is None else [case["p50"]]
     unit = case["unit"]
-    if unit == "ms" and values[0] >= 1000:
+    if unit == "ms" and values[0] >= 1000 * MINUTES_FROM_S:
+        values, unit = [value / 60_000 for value in values], "min"
+    elif unit == "ms" and values[0] >= 1000:
         values, unit = [value / 1000 for value in values], "s"
     numbers = f" {range_word} ".join(dict.fromkeys(map(number, values)))
     text = f"{numbers} {unit}".replace(" %", "%").strip()
     if cut_off := case.get("cut_off"):
         text += f" ({cut_off} of {cut_off + case['n']} not within {case['limit_s']:g} s)"
     return text
+
+
+def _without_samples(limit_s: float | None) -> str:
+    if limit_s is None:
+        return "not measured"
+    return f"more than {limit_s / 60:g} min" if limit_s >= MINUTES_FROM_S else f"not within {limit_s:g} s"
 
 
 def number(value: float) -> str:

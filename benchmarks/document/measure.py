@@ -33,7 +33,7 @@ def measure_all(chosen: Sequence[Benchmark]) -> list[str]:
     for benchmark in chosen:
         click.echo(f"{benchmark.name}: about {benchmark.minutes:g} minutes", err=True)
         try:
-            save(benchmark, [run(benchmark.name, flags) for flags in benchmark.flags])
+            save(benchmark, [run(benchmark.module, flags) for flags in benchmark.flags])
         except RuntimeError as error:
             click.echo(str(error), err=True)
             failed.append(benchmark.name)
@@ -59,7 +59,7 @@ def run(name: str, flags: str) -> Run:
         RuntimeError: it exited without a report. Its standard error has the reason.
     """
     busy = max(BUSY_PERCENT, psutil.cpu_percent(CPU_SAMPLE_S))
-    began = time.monotonic()
+    began, measured_commit = time.monotonic(), commit()
     arguments = ["-m", f"benchmarks.{name}", *flags.split()]
     command = " ".join(["python", *arguments])
     ran = subprocess.run(
@@ -78,7 +78,7 @@ def run(name: str, flags: str) -> Run:
         "date": datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "minutes": (time.monotonic() - began) / 60,
         "busy": f"{busy:.0f} % of its CPU before this began" if busy > BUSY_PERCENT else "",
-        "commit": commit(),
+        "commit": measured_commit,
     }
 
 

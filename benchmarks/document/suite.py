@@ -9,6 +9,7 @@ class Benchmark(NamedTuple):
     """A module of ``benchmarks``, run once with each of the ``flags``.
 
     Attributes:
+        name: the name of the report. ``module.part`` gives a part its own report, with its own commit.
         minutes: the approximate total duration on two idle cores.
     """
 
@@ -16,10 +17,24 @@ class Benchmark(NamedTuple):
     minutes: float
     flags: tuple[str, ...] = ("",)
 
+    @property
+    def module(self) -> str:
+        return self.name.partition(".")[0]
 
-ONE_WORLD_PARTS = ("crash", "lost_node", "snapshots", "streams", "step")
+
+ONE_WORLD_PARTS = {
+    "crash": 6,
+    "replicas": 3,
+    "spare": 3,
+    "step": 9,
+    "timeouts": 16,
+    "lost_node": 8,
+    "snapshots": 3,
+    "streams": 1,
+}
+"""The minutes that each part takes."""
 SUITE = (
-    Benchmark("failure_cost", 5),
+    Benchmark("failure_cost", 1.5),
     Benchmark("node_loss", 8, ("--trials 3",)),
     Benchmark("end_to_end", 8),
     Benchmark("vs_torchft", 7, ("--settings default --settings tuned",)),
@@ -38,7 +53,10 @@ SUITE = (
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
-    Benchmark("one_world", 25, tuple(f"--part {each}" for each in ONE_WORLD_PARTS)),
+    *(
+        Benchmark(f"one_world.{part}", minutes, (f"--part {part}",))
+        for part, minutes in ONE_WORLD_PARTS.items()
+    ),
     Benchmark("resume_check", 0.4),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),

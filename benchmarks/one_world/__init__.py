@@ -1,1 +1,1 @@
-"""Benchmarks of ``procguard-run --checkpoint-dir run1 --auto-prepare train.py``, with default settings."""
+"""What failures and snapshots cost a job without replicas, compared with torchrun and with replicas."""

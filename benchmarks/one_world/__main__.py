@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import importlib
-import pkgutil
 from collections.abc import Sequence
-from pathlib import Path
 
 import click
 
+from benchmarks.document.suite import ONE_WORLD_PARTS
 from benchmarks.report import Case, Target, new_report
 
-PARTS = [
-    module.name
-    for module in pkgutil.iter_modules([str(Path(__file__).parent)])
-    if not (module.name.startswith("_") or module.name.endswith(("_worker", "_job")))
-]
+PARTS = list(ONE_WORLD_PARTS)
 
 
 @click.command(context_settings={"show_default": True})
@@ -23,7 +18,7 @@ PARTS = [
 @click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS)
 @click.option("--quick", is_flag=True, help="Take too few samples, only to check that the benchmark runs.")
 def main(*, as_json: bool, parts: Sequence[str], quick: bool) -> None:
-    """Measure what failures and snapshots cost a job without replicas."""
+    """Measure what failures and snapshots cost one world, compared with torchrun and with replicas."""
     report = new_report("one_world")
     for part in parts:
         rows = importlib.import_module(f"benchmarks.one_world.{part}").measure(quick=quick)

@@ -1,45 +1,29 @@
-"""Time lost to a kill or an exception, compared with torchrun and the Trainer's checkpoints every ten steps.
-
-A sample lasts from the fault until the job begins that step again, so it includes the repeated steps.
-"""
+"""The pauses of one world, compared with torchrun and the Trainer's checkpoints every ten steps."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
 
-from benchmarks.one_world.trainer_job import PROCGUARD, RANKS, TORCHRUN, TrainerJob, training
+from benchmarks.one_world.faults import ONCE, RECOVERY_LIMIT_S, THRICE, TWICE, Recovery, cases, run_faults
+from benchmarks.one_world.trainer_job import ONE_WORLD, TORCHRUN
 from benchmarks.report import Case, Target
 
-SAVE_STEPS, RATIO_MAX = 10, 0.25
-FAULTS = ("kill", "exception")
-OFFSETS = (1, 4, 8)
-"""The steps between torchrun's last checkpoint and each fault."""
+RATIO_MAX = 0.25
+CRASHES = {"kill": THRICE, "exception": THRICE}
+TORCHRUN_FAULTS = {**CRASHES, "preemption": TWICE}
+ONE_WORLD_FAULTS = {"early kill": ONCE, **CRASHES, "freeze": TWICE, "preemption": TWICE}
 
 
-def lost_ms(job: TrainerJob, fault: str, offset: int) -> float:
-    step = (job.step // SAVE_STEPS + 2) * SAVE_STEPS + offset
-    (job.directory / f"fault-{step}").write_text(fault)
-    return 1000 * (job.await_step(step, times=2) - job.await_step(step))
-
-
-def losses(job: TrainerJob, offsets: Sequence[int]) -> dict[str, list[float]]:
-    return {fault: [lost_ms(job, fault, offset) for offset in offsets] for fault in FAULTS}
+def mean_ms(recoveries: Sequence[Recovery | None]) -> float:
+    return fmean(each.pause_ms if each else 1000 * RECOVERY_LIMIT_S for each in recoveries)
 
 
 def measure(*, quick: bool) -> list[Case | Target]:
-    offsets = OFFSETS[:1] if quick else OFFSETS
-    with training(TORCHRUN, SAVE_STEPS) as job:
-        plain = losses(job, offsets)
-    with training(PROCGUARD) as job:
-        job.await_standby()
-        own = losses(job, offsets)
-    rows: list[Case | Target] = []
-    for fault in FAULTS:
-        ratio = fmean(own[fault]) / fmean(plain[fault])
-        rows += [
-            Case.of(f"{fault}, torchrun", RANKS, plain[fault]),
-            Case.of(f"{fault}, procguard-run", RANKS, own[fault], "once the standby is ready"),
-            Target.at_most(f"{fault}: mean time lost relative to torchrun", RATIO_MAX, ratio),
-        ]
+    own = run_faults(ONE_WORLD, ONE_WORLD_FAULTS, quick=quick)
+    plain = run_faults(TORCHRUN, TORCHRUN_FAULTS, quick=quick)
+    rows: list[Case | Target] = [*cases(TORCHRUN, plain), *cases(ONE_WORLD, own)]
+    for fault in CRASHES:
+        ratio = mean_ms(own[fault]) / mean_ms(plain[fault])
+        rows.append(Target.at_most(f"{fault}: mean time lost relative to torchrun", RATIO_MAX, ratio))
     return rows

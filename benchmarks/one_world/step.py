@@ -1,16 +1,19 @@
 """The fault-free step time, including snapshots, compared with torchrun without any checkpoints.
 
-A machine's speed drifts by more than the difference. So both jobs exist at the same time and take turns, and
-all processes of the waiting job are suspended. A pair is one turn of each.
+A machine's speed drifts by more than the difference. So the jobs exist at the same time and take turns, and
+all processes of the waiting jobs are suspended. A pair is a turn of a mode and the adjacent turn of torchrun.
 """
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from math import sqrt
 from signal import SIGCONT, SIGSTOP
 from statistics import fmean, stdev
 
-from benchmarks.one_world.trainer_job import PROCGUARD, RANKS, TORCHRUN, TrainerJob, training
+import click
+
+from benchmarks.one_world.trainer_job import ONE_WORLD, RANKS, REPLICAS, TORCHRUN, TrainerJob, training
 from benchmarks.report import Case, Target
 
 LAUNCHES, PAIRS_PER_LAUNCH, TURN_STEPS = 2, 20, 6
@@ -36,39 +39,62 @@ def turn_ms(job: TrainerJob) -> float:
     return 1000 * (pause_at(job, step + TURN_STEPS) - began_at) / TURN_STEPS
 
 
-def take_turns(count: int) -> tuple[list[tuple[float, float]], float, float]:
-    """Return the pairs of step times, and the duration (s) and step time of the standby's import."""
-    with training(TORCHRUN) as plain:
-        pause_at(plain, plain.step + TURN_STEPS)
-        with training(PROCGUARD) as own:
-            own.await_standby()
-            import_s = own.await_step(step := own.step) - own.await_step(1)
-            pause_at(own, step + TURN_STEPS)
-            pairs = [(turn_ms(plain), turn_ms(own)) for _ in range(count)]
-    return pairs, import_s, 1000 * import_s / (step - 1)
+def time_standby(job: TrainerJob) -> list[Case]:
+    job.wait(job.has_standbys, "a standby")
+    import_s = job.await_step(step := job.step) - job.await_step(1)
+    return [
+        Case.of("step while the standby imports", RANKS, [1000 * import_s / (step - 1)]),
+        Case.of("first step until the standby is ready", RANKS, [import_s], unit="s"),
+    ]
 
 
-def ratio_of_means(pairs: list[tuple[float, float]]) -> tuple[float, float]:
+def take_turns(count: int, *, times_standby: bool) -> tuple[list[dict[str, float]], list[Case]]:
+    """Return each round's step times by mode, and the cases of the standby's import if it was timed."""
+    jobs, standby = {}, []
+    with ExitStack() as stack:
+        for mode in (ONE_WORLD, TORCHRUN, REPLICAS):
+            job = jobs[mode] = stack.enter_context(training(mode))
+            if mode == ONE_WORLD:
+                standby = time_standby(job) if times_standby else []
+                job.hold_for_standbys()
+            pause_at(job, job.step + TURN_STEPS)
+        rounds = [{mode: turn_ms(job) for mode, job in jobs.items()} for _ in range(count)]
+        for job in jobs.values():
+            # The console shows whether a launcher took a suspension for a failure.
+            click.echo(f"{job.mode}:\n{job.console()}", err=True)
+    return rounds, standby
+
+
+def ratio_of_means(rounds: list[dict[str, float]], mode: str) -> tuple[float, float]:
     """Also return half the width of the ratio's confidence interval."""
+    pairs = [(each[TORCHRUN], each[mode]) for each in rounds]
     plain_ms, own_ms = map(fmean, zip(*pairs, strict=True))
     ratio = own_ms / plain_ms
     return ratio, T_95 * stdev(own - ratio * plain for plain, own in pairs) / plain_ms / sqrt(len(pairs))
 
 
 def measure(*, quick: bool) -> list[Case | Target]:
-    launches = [take_turns(2)] if quick else [take_turns(PAIRS_PER_LAUNCH) for _ in range(LAUNCHES)]
-    by_launch, import_s, import_step_ms = zip(*launches, strict=True)
-    pairs = [pair for each in by_launch for pair in each]
-    plain, own = zip(*pairs, strict=True)
-    ratio, margin = ratio_of_means(pairs)
-    interval = f"95 % interval over all pairs: {ratio - margin:.3f} to {ratio + margin:.3f}"
+    launches = [
+        take_turns(4 if quick else PAIRS_PER_LAUNCH, times_standby=launch == 0)
+        for launch in range(1 if quick else LAUNCHES)
+    ]
+    rounds = [each for turns, _ in launches for each in turns]
+    plain_ms = fmean(each[TORCHRUN] for each in rounds)
+    rows = [case for _, standby in launches for case in standby]
+    rows += [Case.of(f"step, {mode}", RANKS, [each[mode] for each in rounds]) for mode in rounds[0]]
+    for mode in (ONE_WORLD, REPLICAS):
+        ratio, margin = ratio_of_means(rounds, mode)
+        by_launch = [ratio_of_means(turns, mode)[0] for turns, _ in launches]
+        rows += [
+            Case.of(f"step cost, {mode}", RANKS, [round(100 * (ratio - 1), 1)], unit="%"),
+            Case.of(f"margin, {mode}", RANKS, [round(100 * margin, 1)], unit="%"),
+            Case.of(f"step ratio by launch, {mode}", RANKS, by_launch, unit=""),
+        ]
+    ratio, margin = ratio_of_means(rounds, ONE_WORLD)
     return [
-        Case.of("step, torchrun", RANKS, plain),
-        Case.of("step, procguard-run", RANKS, own),
-        Case.of("step ratio by launch", RANKS, [ratio_of_means(each)[0] for each in by_launch], interval, ""),
-        Case.of("step while the standby imports", RANKS, import_step_ms),
-        Case.of("first step until the standby is ready", RANKS, import_s, unit="s"),
-        Target.at_least("step under torchrun (ms)", STEP_MS_MIN, fmean(plain)),
+        *rows,
+        Case.of("mean step, torchrun", RANKS, [plain_ms]),
+        Target.at_least("step under torchrun (ms)", STEP_MS_MIN, plain_ms),
         Target.at_most("mean step time relative to torchrun", RATIO_MAX, ratio),
         Target.at_most("step ratio: half of the 95 % interval", RESOLUTION, margin),
     ]

@@ -3,86 +3,148 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import click
 import psutil
 
+from nemesis.hosts import base_environment
+
 RANKS, LIMIT_S = 2, 900.0
-PROCGUARD = ("procguard.agent", "--checkpoint-dir=run1", "--auto-prepare")
-TORCHRUN = ("torch.distributed.run", "--standalone", "--max-restarts=100")
+TORCHRUN, ONE_WORLD, REPLICAS = "torchrun", "one world", "replicas"
+_PROCGUARD = ("procguard.agent", "--checkpoint-dir=run1", "--auto-prepare")
+LAUNCHERS = {
+    TORCHRUN: ("torch.distributed.run", "--max-restarts=100"),
+    ONE_WORLD: _PROCGUARD,
+    REPLICAS: (*_PROCGUARD, f"--replicas={RANKS}"),
+}
+ON_ONE_NODE = {
+    TORCHRUN: ("--standalone", f"--nproc-per-node={RANKS}"),
+    ONE_WORLD: (f"--nproc-per-node={RANKS}",),
+    REPLICAS: (),
+}
 WORKER = Path(__file__).with_name("trainer_worker.py")
 # Gloo can read the previous attempt's addresses if torchrun's workers share the rendezvous store.
-VARIABLES = {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+VARIABLES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+
+
+class StepStart(NamedTuple):
+    """A line of the job's journal."""
+
+    step: int
+    rank: int
+    at: float
+
+
+class JobStalled(click.ClickException):
+    """The job has exited, or has not made the expected progress in time."""
 
 
 class TrainerJob:
-    def __init__(self, directory: Path, launcher: Sequence[str], save_steps: int) -> None:
-        self.directory = directory
-        options = f"--nproc-per-node={RANKS}", "--log-dir=logs", str(WORKER), str(save_steps)
-        (directory / "journal.jsonl").touch()
-        with (directory / "console.log").open("wb") as log:
-            self.process = psutil.Popen(
-                [sys.executable, "-m", *launcher, *options],
-                cwd=directory,
-                env=os.environ | VARIABLES | {"TMPDIR": str(directory)},
-                stdout=log,
-                stderr=subprocess.STDOUT,
-            )
+    """A job on one node. With positive ``save_steps``, the script saves the Trainer's own checkpoints."""
 
-    def _journal(self) -> list[list[float]]:
-        return list(map(json.loads, (self.directory / "journal.jsonl").read_text().split("\n")[:-1]))
+    def __init__(self, directory: Path, mode: str, save_steps: int) -> None:
+        self.directory, self.mode, self._save_steps = directory, mode, save_steps
+        self.launchers: list[subprocess.Popen[bytes]] = []
+        self._launches = 0
+        self._journal: list[StepStart] = []
+        (directory / "journal.jsonl").touch()
+
+    def command(self, *options: str) -> list[str]:
+        launcher = *LAUNCHERS[self.mode], *options, f"--log-dir=logs-{self._launches}"
+        return [sys.executable, "-m", *launcher, str(WORKER), str(self._save_steps)]
+
+    def launch(self) -> None:
+        self._launches += 1
+        command = self.command(*ON_ONE_NODE[self.mode])
+        variables = base_environment() | VARIABLES | {"TMPDIR": str(self.directory)}
+        with (self.directory / "console.log").open("ab") as log:
+            launcher = subprocess.Popen(command, cwd=self.directory, env=variables, stdout=log, stderr=log)
+        self.launchers = [launcher]
+
+    def close(self) -> None:
+        self.signal(signal.SIGKILL)
+        for launcher in self.launchers:
+            launcher.wait()
+
+    def console(self) -> str:
+        return "\n".join(path.read_text(errors="replace") for path in sorted(self.directory.glob("*.log")))
+
+    def journal(self) -> list[StepStart]:
+        new_lines = (self.directory / "journal.jsonl").read_text().split("\n")[len(self._journal) : -1]
+        self._journal += [StepStart(*json.loads(line)) for line in new_lines]
+        return self._journal
 
     @property
     def step(self) -> int:
-        return int(max((step for step, _ in self._journal()), default=0))
+        return max((each.step for each in self.journal()), default=0)
 
-    def await_step(self, step: int, times: int = 1) -> float:
-        """Wait until the job has begun ``step`` this many times, and return when it did."""
+    def await_step(self, step: int) -> float:
+        """Wait until all ranks have begun ``step``, and return when the last rank by number did."""
 
-        def beginnings() -> list[float]:
-            return [at for each, at in self._journal() if each == step]
+        def times() -> dict[int, float]:
+            return {each.rank: each.at for each in self.journal() if each.step == step}
 
-        self._wait(lambda: len(beginnings()) >= times, f"step {step}")
-        return beginnings()[times - 1]
+        self.wait(lambda: len(times()) == RANKS, f"step {step}")
+        return times()[RANKS - 1]
 
-    def await_standby(self) -> None:
-        def is_ready() -> bool:
-            events = "".join(path.read_text() for path in self.directory.glob("logs/*/events.jsonl"))
-            return events.rfind("standby ready") > events.rfind("standby importing")
+    def await_all_ranks(self, after_step: int, limit_s: float = LIMIT_S) -> None:
+        """Wait until all ranks have begun the same two steps after ``after_step``."""
 
-        self._wait(is_ready, "a standby")
+        def steps_of(rank: int) -> set[int]:
+            return {each.step for each in self.journal() if each.rank == rank and each.step > after_step}
+
+        what = f"a step of all ranks after step {after_step}"
+        self.wait(lambda: len(set.intersection(*map(steps_of, range(RANKS)))) >= 2, what, limit_s)
+
+    def order(self, fault: str, step: int) -> Path:
+        """Make the last rank fail as it begins ``step``. Deleting the returned file ends a hang."""
+        (self.directory / f"fault-{step}").write_text(fault)
+        return self.directory / f"injected-{step}"
+
+    def has_standbys(self) -> bool:
+        logs = (path.read_text() for path in self.directory.glob(f"logs-{self._launches}/*/events.jsonl"))
+        ready = sum(each.rfind("standby ready") > each.rfind("standby importing") for each in logs)
+        return ready == len(self.launchers)
+
+    def hold_for_standbys(self) -> None:
+        """Hold training until the standbys are ready, because they import much faster on idle cores."""
+        if self.has_standbys():
+            return
+        hang = self.order("hang", step := self.step + 5)
+        self.wait(lambda: hang.exists() and self.has_standbys(), "a standby on every node")
+        hang.unlink()
+        self.await_all_ranks(step)
 
     def signal(self, number: int) -> None:
-        with suppress(psutil.NoSuchProcess):
-            for process in (self.process, *self.process.children(recursive=True)):
+        running = [psutil.Process(each.pid) for each in self.launchers if each.poll() is None]
+        for launcher in running:
+            for process in (launcher, *launcher.children(recursive=True)):
                 with suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
 
-    def _wait(self, condition: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + LIMIT_S
+    def wait(self, condition: Callable[[], bool], what: str, limit_s: float = LIMIT_S) -> None:
+        deadline = time.monotonic() + limit_s
         while not condition():
-            if time.monotonic() > deadline or self.process.poll() is not None:
-                log = (self.directory / "console.log").read_text(errors="replace")
-                raise click.ClickException(f"the job did not reach {what}:\n{log[-3000:]}")
+            if time.monotonic() > deadline or self.launchers[0].poll() is not None:
+                raise JobStalled(f"{self.mode}: the job did not reach {what}:\n{self.console()[-3000:]}")
             time.sleep(0.2)
 
 
 @contextmanager
-def training(launcher: Sequence[str], save_steps: int = 0) -> Iterator[TrainerJob]:
-    with TemporaryDirectory(prefix="one-world-", ignore_cleanup_errors=True) as directory:
-        job = TrainerJob(Path(directory), launcher, save_steps)
-        try:
-            job.await_step(1)
-            yield job
-        finally:
-            job.signal(signal.SIGKILL)
-            job.process.wait()
+def training(mode: str, save_steps: int = 0, kind: type[TrainerJob] = TrainerJob) -> Iterator[TrainerJob]:
+    with (
+        TemporaryDirectory(prefix="one-world-", ignore_cleanup_errors=True) as directory,
+        closing(kind(Path(directory), mode, save_steps)) as job,
+    ):
+        job.launch()
+        job.await_all_ranks(after_step=0)
+        yield job

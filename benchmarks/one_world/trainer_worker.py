@@ -17,6 +17,9 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 VOCABULARY, TOKENS, BATCH = 4096, 128, 4
+RANK = int(os.environ.get("RANK", "0")) + int(os.environ.get("REPLICA_GROUP_ID", "0"))
+"""The rank within the whole job. A replica has only one."""
+VICTIM = 1
 
 
 class Control(TrainerCallback):  # type: ignore[misc]
@@ -26,22 +29,28 @@ class Control(TrainerCallback):  # type: ignore[misc]
         self._paused_s = 0.0
 
     def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        step, is_last_rank = state.global_step, args.process_index == args.world_size - 1
-        if is_last_rank:
-            with open("journal.jsonl", "a", encoding="utf-8") as file:
-                print(json.dumps([step, time.monotonic()]), file=file)
+        step = state.global_step
+        with open("journal.jsonl", "a", encoding="utf-8") as file:
+            print(json.dumps([step, RANK, time.monotonic()]), file=file)
         paused_at = time.perf_counter()
         while os.path.exists(f"pause-{step}"):
             # A pause must not count as training time, of which snapshots may take a share.
             time.monotonic = lambda: time.clock_gettime(time.CLOCK_MONOTONIC) - self._paused_s
             time.sleep(0.002)
         self._paused_s += time.perf_counter() - paused_at
-        if is_last_rank and (fault := Path(f"fault-{step}")).exists():
-            kind = fault.read_text(encoding="utf-8")
-            fault.unlink()
-            if kind == "kill":
-                os.kill(os.getpid(), signal.SIGKILL)
-            raise RuntimeError("injected fault")
+        if RANK == VICTIM and (order := Path(f"fault-{step}")).exists():
+            fail(order.rename(f"injected-{step}"))
+
+
+def fail(order: Path) -> None:
+    fault = order.read_text(encoding="utf-8")
+    if fault == "exception":
+        raise RuntimeError("injected fault")
+    if fault == "hang":
+        while os.access(order, os.F_OK):
+            time.sleep(0.5)
+    else:
+        os.kill(os.getpid(), {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}[fault])
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ from tests.benchmarks.running import cases, report_of
 
 @pytest.mark.chaos
 def test_the_benchmark_reports_the_times_from_a_node_kill_to_worker_start_and_first_all_reduce() -> None:
-    pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     report = report_of(
         "agent", "--trials=1", "--launcher=procguard-run", "--settings=tuned", "--fault=node killed"
     )

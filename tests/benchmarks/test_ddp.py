@@ -7,7 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 pytestmark = pytest.mark.chaos
-pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 
 def test_a_small_run_reports_step_time_and_memory_for_both_ddp_implementations() -> None:

@@ -6,7 +6,7 @@ The cost is computed from a log of commits. A commit is a training step that com
 from __future__ import annotations
 
 from benchmarks import failure_cost
-from benchmarks.readme_job import instrumented
+from benchmarks.quickstart_job import instrumented
 
 
 def commits(*entries):
@@ -27,7 +27,7 @@ def test_steps_that_are_repeated_after_a_rollback_count_as_lost():
     assert failure_cost.cost_of(journal, fault_at=2.5) == (6, 2)
 
 
-def test_the_readme_training_script_still_compiles_after_the_benchmark_adds_commit_logging():
+def test_the_quickstart_script_still_compiles_after_the_benchmark_adds_commit_logging():
     script = instrumented(failure_cost.OPTIMIZER_STEP, epochs=3)
     compile(script, "train.py", "exec")
     assert "loader.epochs(3)" in script and 'log("commit"' in script

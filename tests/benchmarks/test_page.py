@@ -47,7 +47,7 @@ def test_the_page_template_has_a_placeholder_for_every_benchmark_in_the_suite() 
     ],
 )
 def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark: Benchmark) -> None:
-    module = import_module(f"benchmarks.{benchmark.name}")
+    module = import_module(f"benchmarks.{benchmark.module}")
     command = (import_module(f"{module.__name__}.__main__") if hasattr(module, "__path__") else module).main
     for flags in benchmark.flags:
         command.make_context(benchmark.name, flags.split())
@@ -75,6 +75,18 @@ def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names(
     assert "| Fast ≤ 1 | 0 |" in text and text.count("Slow") == 1
     with pytest.raises(LookupError, match="renamed"):
         render("{{goals; renamed}}", REPORTS)
+
+
+def test_a_table_from_several_reports_names_each_of_their_commits_once() -> None:
+    other = REPORTS["quorum"] | {"commit": "def5"}
+    reports = REPORTS | {"heal": other, "step": other, "unmeasured": None}
+    assert render("{{commit; quorum; heal; unmeasured; step}}", reports) == "abc1234, def5"
+
+
+def test_long_times_are_in_minutes_and_a_case_without_trials_is_not_measured() -> None:
+    assert result(asdict(Case.of_trials("hang", 2, [606_000], limit_s=900))) == "10.1 min"
+    assert result(asdict(Case.of_trials("hang", 2, [None], limit_s=900))) == "more than 15 min"
+    assert result(asdict(Case.of("hang", 2, []))) == "not measured"
 
 
 def test_a_narrow_miss_is_not_rounded_to_its_limit() -> None:

@@ -11,14 +11,14 @@ from tests.benchmarks.running import cases, report_of
 
 @pytest.mark.chaos
 def test_a_small_run_reports_procguard_step_times_with_and_without_a_collective() -> None:
-    pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     report = report_of("step", "--steps=5", "--members=2", "--alone")
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (PROCGUARD, NO_COLLECTIVE)}
 
 
 @pytest.mark.chaos  # slow: starts four processes that import torch
 def test_a_small_run_reports_step_times_for_both_procguard_and_torchft() -> None:
-    pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
+    pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("step", "--steps=5", "--members=2")
     kinds = (PROCGUARD, NO_COLLECTIVE, TORCHFT, TORCHFT_ON_PROCGUARD)
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in kinds}

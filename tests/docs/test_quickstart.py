@@ -1,9 +1,10 @@
-"""Runs the quickstart, the README example and the loops of the training guide."""
+"""Runs the quickstart, the README's Manager loop and the loops of the training guide."""
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -79,14 +80,33 @@ def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then
     launcher.wait(DEADLINE_S)
 
 
-def test_the_accuracy_of_the_readme_example_rises_gradually(lighthouse, tmp_path, monkeypatch, capsys):
+def test_the_accuracy_of_the_quickstart_script_rises_gradually(lighthouse, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    (script,) = code_blocks("README.md", "python")
+    (script,) = code_blocks(QUICKSTART, "python")
     script, count = re.subn(r"loader\.epochs\(\d+\)", "loader.epochs(4)", script)
     assert count == 1
     exec(script, {})
     first, second, third, last = map(float, re.findall(r"accuracy ([\d.]+)%", capsys.readouterr().out))
     assert first < second < third < last and 2 * first < last < 50
+
+
+def test_the_manager_loop_of_the_readme_converges_although_a_replica_is_killed(terminal, tmp_path):
+    (script,) = code_blocks("README.md", "python")
+    (tmp_path / "loop.py").write_text(script.replace("< 20_000", "< 200"))
+    (commands,) = [each for each in code_blocks("README.md", "bash") if "procguard-lighthouse" in each]
+    server, replica = (line.partition("#")[0] for line in commands.splitlines())
+
+    # Without a minimum, one replica could finish this short job before its peer has started.
+    terminal(f"{server} --min-replicas 2")
+    survivor = terminal(replica)
+    driver = Path(__file__).with_name("kill_once.py")
+    victim = terminal("REPLICA_GROUP_ID=1 RANK=0 " + replica.replace("loop.py", f"{driver} loop.py"))
+    assert victim.wait(LONG_DEADLINE_S) == -signal.SIGKILL, victim.output
+    replacement = terminal(replica)
+
+    results = [re.findall(r"(?m)^\[([\d. ]+)\]$", each.finish())[-1] for each in (survivor, replacement)]
+    assert results[0] == results[1]
+    assert list(map(float, results[0].split())) == pytest.approx([3] * 4, abs=1)
 
 
 @pytest.mark.parametrize(

@@ -67,8 +67,3 @@ def test_english_and_chinese_readmes_have_the_same_sections_and_links():
 def test_the_table_of_modes_has_the_tutorials_and_the_commands_of_the_readme(page):
     row = r"(?m)^\| \[.*getting-started/([\w-]+)\.md\).*`(procguard-run [^`]+)`"
     assert re.findall(row, text_of(page)) == re.findall(row, text_of("README.md")) != []
-
-
-@pytest.mark.parametrize("language", ["python", "text"])
-def test_the_quickstart_has_the_script_and_the_output_of_the_readme(language):
-    assert code_blocks("docs/getting-started/quickstart.md", language) == code_blocks("README.md", language)

@@ -62,10 +62,7 @@ model, batches = Model(), itertools.count()
 
 def documented_scripts():
     """Yield each complete training script in the docs, preceded by the setup code that it assumes."""
-    pages = [
-        "README.md",
-        *(str(each.relative_to(REPOSITORY)) for each in (REPOSITORY / "docs").rglob("*.md")),
-    ]
+    pages = [str(each.relative_to(REPOSITORY)) for each in (REPOSITORY / "docs").rglob("*.md")]
     for page in sorted(pages):
         blocks = code_blocks(page, "python")
         for index, block in enumerate(blocks):
@@ -123,7 +120,13 @@ def save_tiny_gpt(directory):
 @pytest.mark.core
 def test_every_script_in_the_examples_directory_has_a_test_case():
     found = {str(each.relative_to(REPOSITORY / "examples")) for each in REPOSITORY.glob("examples/**/*.py")}
-    assert found == {*EXAMPLES, "guarded_worker.py", "finetune_with_trl.py"}
+    tested_separately = {
+        "guarded_worker.py",
+        "finetune_with_trl.py",
+        "finetune.py",
+        "compare_with_torchrun.py",
+    }
+    assert found == {*EXAMPLES, *tested_separately}
 
 
 @pytest.mark.rotating

@@ -1,4 +1,4 @@
-"""The README's and the frameworks' scripts survive a kill and resume from their checkpoints.
+"""The quickstart's and the frameworks' scripts survive a kill and resume from their checkpoints.
 
 ``python -m tests.environments`` runs these tests against the installed wheel.
 """
@@ -26,10 +26,11 @@ from tests.harness.job import Job
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import LONG_DEADLINE_S, until
 
-(README_SCRIPT,) = code_blocks("README.md", "python")
+QUICKSTART = "docs/getting-started/quickstart.md"
+(QUICKSTART_SCRIPT,) = code_blocks(QUICKSTART, "python")
 SETUP, *FRAMEWORK_SCRIPTS = code_blocks(FRAMEWORKS, "python")
 SCRIPTS = {
-    "readme": README_SCRIPT,
+    "quickstart": QUICKSTART_SCRIPT,
     **{re.search(r"procguard\.adapters\.(\w+)", script)[1]: SETUP + script for script in FRAMEWORK_SCRIPTS},
 }
 
@@ -49,18 +50,18 @@ def await_epoch(launcher, replicas, after=-1):
 
 
 @contextmanager
-def readme_job(clone):
-    command = next(block for block in code_blocks("README.md", "bash") if block.startswith("procguard-run"))
+def quickstart_job(clone):
+    command = next(block for block in code_blocks(QUICKSTART, "bash") if block.startswith("procguard-run"))
     with Job(clone.parent) as job:
         yield job.spawn(*command.split(), cwd=clone, stop_signal=signal.SIGTERM)
 
 
-def test_the_readme_works_literally_in_a_fresh_clone_through_a_kill_and_a_stop(tmp_path):
+def test_the_quickstart_works_literally_in_a_fresh_clone_through_a_kill_and_a_stop(tmp_path):
     clone = shutil.copytree(REPOSITORY, tmp_path / "clone")
-    (clone / "train.py").write_text(README_SCRIPT)
-    with readme_job(clone) as first:
+    (clone / "train.py").write_text(QUICKSTART_SCRIPT)
+    with quickstart_job(clone) as first:
         together = await_epoch(first, replicas=2)
-        (kill,) = [block for block in code_blocks("README.md", "bash") if block.startswith("kill")]
+        (kill,) = [block for block in code_blocks(QUICKSTART, "bash") if block.startswith("kill")]
         subprocess.run(["sh", "-c", kill], cwd=clone, check=True)
         alone = await_epoch(first, replicas=1, after=together)
         await_epoch(first, replicas=2, after=alone)
@@ -68,7 +69,7 @@ def test_the_readme_works_literally_in_a_fresh_clone_through_a_kill_and_a_stop(t
     stopped_in = max(epochs(first))[0]
 
     # All of the script's epochs would take a minute. The test below runs a shorter one to its end.
-    with readme_job(clone) as second:
+    with quickstart_job(clone) as second:
         await_epoch(second, replicas=2, after=stopped_in + 5)
     assert min(epochs(second))[0] in (stopped_in, stopped_in + 1)
     assert max(epochs(second))[2] > max(epochs(first))[2] > epochs(first)[0][2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks import hang_soak
-from benchmarks.readme_job import running
+from benchmarks.quickstart_job import running
 
 HANG = """\
         if (REPLICA, RANK) == (1, 0) and manager.current_step() >= 8 and not os.path.exists("hung"):

@@ -1,4 +1,4 @@
-"""Runs a script under ``procguard-run --replicas``, and hangs one rank of the README's script."""
+"""Runs a script under ``procguard-run --replicas``, and hangs one rank of the quickstart's script."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-README = Path(__file__).parents[1] / "README.md"
+QUICKSTART = Path(__file__).parents[1] / "docs" / "getting-started" / "quickstart.md"
 REPLICAS = 2
 TIMEOUT_S = 300.0
 HANG_STEP = 10
@@ -117,11 +117,11 @@ def running(script: str, ranks: int) -> Iterator[Job]:
 
 
 def _source() -> str:
-    return str(re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[0])
+    return str(re.findall(r"```python\n(.*?)```", QUICKSTART.read_text(), re.DOTALL)[0])
 
 
 def instrumented(optimizer_step: str, epochs: int, before_loop: str = "") -> str:
-    """Return the README's script, with other code in place of the line that calls ``optimizer.step()``."""
+    """Return the quickstart's script, with other code in place of its ``optimizer.step()``."""
     script = _source()
     for pattern, replacement in (
         (r"(for epoch in loader.epochs)\(\d+\)", rf"{before_loop}\1({epochs})"),
@@ -129,15 +129,15 @@ def instrumented(optimizer_step: str, epochs: int, before_loop: str = "") -> str
         (r"(?=manager.shutdown)", 'log("final", weights=weights())\n'),
     ):
         script, count = re.subn(pattern, replacement, script)
-        assert count == 1, f"the README's script no longer matches {pattern}"
+        assert count == 1, f"the quickstart's script no longer matches {pattern}"
     return script
 
 
 def hang_trial(ranks: int, seed: int) -> tuple[float, float]:
     """Return the seconds from a hang to the next commit without that replica, and the weights' error.
 
-    The script is the README's, with two epochs and a journal. Its batches depend on the membership, so the
-    reference is one plain PyTorch process that repeats the committed batches.
+    The script is the quickstart's, with two epochs and a journal. Its batches depend on the membership, so
+    the reference is one plain PyTorch process that repeats the committed batches.
     """
     optimizer_step = AFTER_STEP.format(victim=divmod(seed % (REPLICAS * ranks), ranks), step=HANG_STEP)
     script = instrumented(optimizer_step, 2, BEFORE_LOOP.format(processes=REPLICAS * ranks))
@@ -152,7 +152,7 @@ def _replay(source: str, commits: list[Event]) -> list[float]:
     import torch
 
     made: dict[str, Any] = {}
-    exec(source.partition("manager, model")[0], made)  # the README's data, model and optimizer
+    exec(source.partition("manager, model")[0], made)  # the quickstart's data, model and optimizer
     model, optimizer, features = made["model"], made["optimizer"], made["features"]
     rows = {value: row for row, value in enumerate(features[:, 0].tolist())}
     steps = defaultdict(list)
