@@ -185,7 +185,7 @@ class Recorder:
             event = NodeEvent(kind, self._now(), safe.hosts, safe.text, own.step, own.attempt, self._began_at)
             if kind == "failure":
                 self._node_events.append(event)
-        if has_peers and self._name:
+        if has_peers and own.feeds and self._directory():
             self._sharing = start_thread("procguard-report", self._share, event)
 
     def has_departed(self, host: str) -> bool:

@@ -250,6 +250,16 @@ def test_a_node_and_the_spare_that_replaced_its_peer_end_with_the_same_line(
     assert re.search(rf"Finished at step \d+ in .*\. {failures}, .* goodput", last)
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("reaction", "failures"), [(KILL, "1 failure"), ("None", "No failures")])
+def test_a_kill_during_a_preemption_is_a_failure_unless_the_launcher_sends_it(start, reaction, failures):
+    script = f"import os, signal\nsignal.signal(signal.SIGTERM, lambda *_: {reaction})\n{STEPS}"
+    timeout = f"--shutdown-timeout={60 if reaction == KILL else 1}"
+    job = start(script, "--nproc-per-node=3", timeout).wait_until_ready(3)
+    job.launcher.terminate()
+    assert failures in job.launcher.communicate(DEADLINE_S)[1].splitlines()[-1]
+
+
 def test_sigterm_that_reaches_the_workers_before_their_launcher_is_no_failure(start):
     script = "import os, signal\n" + STEPS.replace("open(f", "os.kill(os.getpid(), signal.SIGTERM); open(f")
     once = "import os, time\nif os.environ['TORCHELASTIC_RESTART_COUNT'] == '1':\n"

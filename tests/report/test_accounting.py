@@ -11,6 +11,8 @@ from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.report import accounting, history
+from procguard.report.console.replicas import ReplicaLines
+from procguard.report.console.wording import Errors
 from procguard.report.journal import Journal, described
 from procguard.report.totals import build_report, losses
 from procguard.wire.codec import decode, encode
@@ -532,3 +534,11 @@ def test_a_replica_that_is_stopped_after_the_job_has_finished_has_not_failed():
     job.leave("a", 11, LeaveReason.FINISHED)
     job.leave("b", 11, LeaveReason.FAILED)
     assert job.report().incidents == []
+
+
+def test_the_console_does_not_claim_that_too_few_replicas_continue():
+    job = ReportedJob("ab")
+    job.job().min_replicas = 2
+    job.kill("b")
+    (line,) = ReplicaLines(["a"], "node-a", Errors()).step(job.report().incidents, 0)
+    assert line.text.endswith("Training waits, because it needs 2 replicas.")

@@ -105,3 +105,12 @@ def test_one_cause_on_several_ranks_and_hosts_is_one_root_cause(cause, expected)
     causes = build_report("", [record]).causes
     assert [each.cause for each in causes] == expected
     assert [host for each in causes for host in each.hosts] == ["n0", "n1", "n2"]
+
+
+@pytest.mark.parametrize(("launcher", "blamed"), [("new", ["faulty"]), ("old", ["faulty", "healthy"])])
+def test_the_lighthouses_host_is_blamed_alone_if_its_launcher_was_replaced(launcher, blamed):
+    record = LaunchRecord()
+    for number, each in enumerate(TRAINING, 1):
+        apply(record, Entry("first", number, float(number), each, ("old", "faulty")))
+    apply(record, Entry("second", 1, 9.0, TRAINING[0]._replace(text="2.1"), (launcher, "faulty")))
+    assert [*record.host_failures] == blamed

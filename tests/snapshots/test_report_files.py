@@ -237,3 +237,17 @@ def test_a_slow_node_does_not_mistake_the_writers_record_for_an_earlier_launch(
         recorder.started(0, ["a", "b"])
         recorder.stepped(1)
         assert recorder.finish("failed").repeated_steps == repeated_steps
+
+
+def test_a_crash_and_a_warning_reach_the_last_line_of_every_stopped_node(tmp_path):
+    writer, other = (Recorder(lambda: str(tmp_path), partial(bool, writes)) for writes in (True, False))
+    for recorder in writer, other:
+        recorder.started(0, ["a", "b"])
+        recorder.stepped(130)
+    writer.set_warning("nodes", "Replaced c with b")
+    writer.set_final_step(138, None)
+    other.witnessed("failure", ["b"], "killed", has_peers=True)
+    until(lambda: list(tmp_path.glob("*/*.failure")), "the crash is stored")
+    summary = writer.finish("stopped")
+    assert (summary.step, summary.failures, len(summary.warnings)) == (138, 1, 1)
+    assert other.finish("stopped", awaits_writer=True) == summary

@@ -37,9 +37,9 @@ class Survivor:
         self.reporter = EventReporter(console, self.state, hangs, Mock(take_errors=list))
         self.start("abc")
 
-    def start(self, names):
+    def start(self, names, **fields):
         nodes = tuple(Node(name, name, 1) for name in names)
-        self.state.round = Round(self.state.round.number + 1, 0, 0, nodes, "a", 1)
+        self.state.round = Round(self.state.round.number + 1, 0, 0, nodes, "a", 1, **fields)
         self.reporter.starting()
 
     def cancel(self, event):
@@ -121,3 +121,44 @@ def test_a_replica_leaves_lost_nodes_to_the_lighthouse():
     relayed = []
     launch.LaunchConsole(relay=relayed.append).add(Lost(B_IS_MISSING, 5, "b", is_cause=True))
     assert relayed == []
+
+
+def test_a_node_that_returns_under_its_name_was_still_lost(node):
+    node.reporter.failed()
+    node.start("abc", new_nodes=("b",))
+    assert node.failures() == [("b", B_IS_MISSING)]
+
+
+def test_a_node_that_leaves_during_a_restart_is_not_lost(node):
+    node.cancel(C_HAS_FAILED)
+    node.start("adc", absences=(("b", True),))
+    assert node.failures() == [("c", C_HAS_FAILED.why)]
+
+
+def test_a_node_that_is_lost_while_another_leaves_is_a_failure(node):
+    node.cancel(RoundCanceled("c was lost: left", CancelKind.NODE_LEFT, "c"))
+    node.start("ade", absences=(("b", False),))
+    assert node.failures() == [("b", B_IS_MISSING)]
+
+
+def test_a_rank_that_has_only_lost_its_peer_yields_to_a_kill_which_no_loss_explains(node):
+    node.reporter.note_cancellation(RoundCanceled("killed on c", CancelKind.WORKER_KILLED, "c"))
+    node.reporter.failed(secondary_ranks={0})
+    node.start("adc")
+    node.reporter.diagnosed(Diagnosis("rank 2 was killed", culprits=(2,), hosts=("c",)))
+    assert node.failures() == [("c", "killed on c"), ("b", B_IS_MISSING)]
+
+
+def test_a_killed_rank_is_named_although_its_peer_has_failed_sooner(node):
+    common = {"hostname": "a", "is_secondary": False, "ended_by_agent": False}
+    node.state.failures = lambda: {
+        0: Mock(rank=0, message="RuntimeError", exitcode=1, timestamp=1, **common),
+        1: Mock(rank=1, message="", text="killed by SIGKILL", exitcode=-9, timestamp=2, **common),
+    }
+    node.reporter.failed()
+    assert node.failures() == [("a", "rank 1 (a) was killed by SIGKILL")]
+
+
+def test_the_node_that_notices_a_shared_cause_first_is_not_blamed(node):
+    node.cancel(RoundCanceled("workers failed on c: NaN", CancelKind.WORKER_FAILED, "c", "NaN"))
+    assert node.failures() == [("NaN",)]
