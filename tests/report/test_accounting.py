@@ -27,8 +27,8 @@ STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.p
 
 
 class ReportedJob(TrainingJob):
-    def __init__(self, names="abc"):
-        super().__init__(names, min_replicas=1)
+    def __init__(self, names="abc", min_replicas=1):
+        super().__init__(names, min_replicas=min_replicas)
         self.journal = Journal("first")
         self.commit(11)
 
@@ -537,8 +537,7 @@ def test_a_replica_that_is_stopped_after_the_job_has_finished_has_not_failed():
 
 
 def test_the_console_does_not_claim_that_too_few_replicas_continue():
-    job = ReportedJob("ab")
-    job.job().min_replicas = 2
+    job = ReportedJob("ab", min_replicas=2)
     job.kill("b")
     (line,) = ReplicaLines(["a"], "node-a", Errors()).step(job.report().incidents, 0)
     assert line.text.endswith("Training waits, because it needs 2 replicas.")
