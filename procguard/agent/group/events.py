@@ -15,6 +15,7 @@ from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, exit_code_of, root_cause
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import ReplicaGroupLost
+from procguard.exit_codes import DONE, FAILED, STOPPED
 from procguard.process.exits import Exit
 from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
@@ -203,6 +204,17 @@ class EventReporter:
         console.has_left = is_alone and console.has_peers
         if not self._state.was_spare:  # the workers can complete a step after an interruption
             console.step = self._hangs.last_step or 0
+        if console.has_left or not console.is_stopped:
+            console.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
+
+    def snapshots_closed(self) -> None:
+        """Finish the report of a stopped job, which depends on what the launcher could still save."""
+        console = self._console
+        if console.is_stopped and console.recorder is not None:
+            if console.saved_step is not None:
+                checkpoint = console.recorder.facts.checkpoint  # the workers can write one without a snapshot
+                console.saved_step = max(console.saved_step, checkpoint.step if checkpoint else 0)
+            console.finish_report(STOPPED)
 
     def _show_witnessed(self) -> None:
         text, self._witnessed = self._witnessed, ""

@@ -55,7 +55,6 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
 from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
-from procguard.exit_codes import DONE, FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind
 from procguard.process.stop_signals import stop_signals
@@ -191,6 +190,7 @@ class GroupLoop:
         if not self._link.replica:
             facts = one_world_collector(plan, self._link, self._rendezvous)
             facts.awaited = self._monitor.awaited
+            stack.callback(self._monitor.reporter.snapshots_closed)
             stack.callback(facts.close)
         preparation = Preparation(
             spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
@@ -253,7 +253,6 @@ class GroupLoop:
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
         self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
         self._monitor.reporter.concluded(outcome, is_interrupted=is_interrupted)
-        self._console.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
 
     def _result(self, outcome: Outcome) -> RunResult:
         if outcome.signal is not None:

@@ -69,8 +69,13 @@ class WorkerRunner:
         self._killed_at = inf
 
     def _close_snapshots(self) -> None:
-        self.snapshots.close()
-        self.preparation.link.console.relaunch_step = self.snapshots.relaunch_step
+        snapshots, console = self.snapshots, self.preparation.link.console
+        newest = snapshots.newest_snapshot()
+        snapshots.close()
+        if snapshots.relaunch_step is not None and snapshots.training is not None:
+            console.relaunch_step = snapshots.training.earlier_steps + snapshots.relaunch_step
+        elif newest is not None and not self._state.was_spare:
+            console.saved_step = newest[0]
 
     def use_standby(self, standby: Standby | None, preload: tuple[str, ...], stack: ExitStack) -> None:
         """Fork the workers from a process that has imported their packages. A spare already has one."""

@@ -49,6 +49,8 @@ class LaunchConsole:
         self.step = self.failures = 0
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
+        self.saved_step: int | None = None
+        """That step if the snapshot was saved. Workers that were killed may have trained beyond it."""
         self.closing_remarks: list[str] = []
         self._warnings: dict[str, str] = {}
         self._is_framed, self._relay = is_command, relay
@@ -119,7 +121,8 @@ class LaunchConsole:
             if self.has_left and self.is_stopped:
                 recorder.left()
             has_job_stopped = self._outcome(exit_code) == "stopped" and not self.has_left
-            recorder.set_final_step(self.step, self.relaunch_step if has_job_stopped else None)
+            saved = self.saved_step if self.relaunch_step is None else self.relaunch_step
+            recorder.set_final_step(self.step, saved if has_job_stopped else None)
             self._summary = recorder.finish(self._outcome(exit_code), awaits_writer=not self.has_left)
 
     def close(self, exit_code: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Sequence
+from math import floor
 from typing import NamedTuple
 
 from procguard.report.console.events import Raised
@@ -55,7 +56,7 @@ def last_line(
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
     figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
     if goodput is not None and step:
-        figures.append(f"{100 * goodput:.1f} % goodput")
+        figures.append(f"{floor(1000 * goodput + 1e-6) / 10:.1f} % goodput")
     text = sentences(head, ", ".join(figures), *remarks)
     return Line(f"{text} Report: {printable(report)}" if report else text, verb == "Failed")
 
