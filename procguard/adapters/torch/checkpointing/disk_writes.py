@@ -32,6 +32,7 @@ class DiskWrites:
         self._directory, self._keep, self._link = directory, keep, link
         self.status = DiskStatus(directory, STALL_S)
         self._write: Write | None = None
+        self._is_failing = False
         self._last_step: int | None = None
 
     def begin(self, step: int, content: Content, *, is_live: bool) -> None:
@@ -69,6 +70,9 @@ class DiskWrites:
 
     def is_writing(self, on_failure: Callable[[], None]) -> bool:
         """Calls ``on_failure`` once if the last write has failed."""
+        if self._link is not None and self._is_failing != (self.status.error is not None):
+            self._is_failing = not self._is_failing
+            self._link.announce_write_status(is_failing=self._is_failing)
         write = self._write
         if write is None:
             return False
