@@ -54,6 +54,10 @@ class Training:
     parts: dict[str, Any] = field(default_factory=dict)
     is_repeating: bool = False
 
+    def continue_from(self, step: int) -> None:
+        """Call this first if the framework's own count already includes ``step`` earlier steps."""
+        self.earlier_steps = max(0, self.earlier_steps - step)
+
 
 class ModeChoice:
     """``options`` are those of ``auto_prepare``. Nothing is read until the script creates a trainer."""
@@ -101,7 +105,8 @@ class ModeChoice:
         self._is_training = self._was_interrupted = True
         try:
             yield (training := Training(options, self._steps))
-            self._completed, self._steps = self._completed + 1, self._steps + training.steps
+            self._completed += 1
+            self._steps = max(self._steps, training.earlier_steps + training.steps)
             self._was_interrupted = False
         finally:
             self._is_training = False

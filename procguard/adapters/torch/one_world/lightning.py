@@ -55,6 +55,7 @@ def follow(run: Method, trainer: Any, training: Training | None, *args: Any, **k
     with offering(manager, trainer.strategy), ExitStack() as patches:
         if training is not None:
             require_hooks(trainer, HOOKS)
+            training.continue_from(trainer.global_step)
             _Loop(trainer, training, manager, patches)
         return run(trainer, *args, **kwargs)
 

@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer
+from tests.adapters.torch.one_world import trainers
 from tests.adapters.torch.one_world.patterns import PATTERNS, Pattern
 from tests.harness.auto_prepare import auto_prepared
 
@@ -158,3 +159,16 @@ def test_a_checkpointer_lets_a_model_rebuild_a_cache_that_cannot_be_saved(tmp_pa
     expected, _ = run(with_checkpointer, Cached, None, tmp_path)
     run(with_checkpointer, Cached, tmp_path / "run", tmp_path, stop_at=3)
     assert run(with_checkpointer, Cached, tmp_path / "run", tmp_path) == (expected, list(range(4, STEPS + 1)))
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore")
+def test_the_launcher_counts_each_step_once_if_a_trainer_fits_twice(tmp_path, monkeypatch):
+    monkeypatch.setattr("procguard.adapters.torch.one_world.session.report_progress", (steps := []).append)
+    pytest.importorskip("lightning")
+    with auto_prepared(tmp_path):
+        trainer = trainers.with_lightning(tmp_path)
+        trainer.fit_loop.max_epochs = 2
+        trainer.fit(trainer.lightning_module, trainer.train_dataloader, trainer.val_dataloaders)
+        trainers.with_lightning(tmp_path)
+    assert steps == list(range(1, 3 * trainers.STEPS + 1))
