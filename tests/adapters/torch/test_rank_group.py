@@ -64,6 +64,7 @@ for rank in range(SIZE):
             ranks.send(rank + SIZE // 2, bytes([rank]))
         else:
             assert ranks.receive(rank - SIZE // 2) == bytes([rank - SIZE // 2])
+        assert ranks.begin_any([rank == 3, False, True, rank == 0])() == [True, False, True, True]
         assert ranks.begin_max([rank])() == [SIZE - 1] and "TORCH_GLOO_LAZY_INIT" not in os.environ
         os.write(1, b"done\\n")
         os.read(0, 1)

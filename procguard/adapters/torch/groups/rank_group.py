@@ -68,15 +68,32 @@ class RankGroup:
 
     def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
         """Start an all-reduce with ``MAX``, and return a function that waits for the result."""
+        return self._begin_all_reduce(values, dist.ReduceOp.MAX)
+
+    def begin_any(self, flags: Sequence[bool]) -> Callable[[], list[bool]]:
+        """Like ``begin_max``, for up to 63 flags.
+
+        They travel as one number, because Gloo passes each of a few numbers around its ring separately.
+        """
+        bits = sum(1 << index for index, flag in enumerate(flags) if flag)
+        wait = self._begin_all_reduce([bits], dist.ReduceOp.BOR)
+
+        def result() -> list[bool]:
+            (union,) = wait()
+            return [bool(union >> index & 1) for index in range(len(flags))]
+
+        return result
+
+    def _begin_all_reduce(self, values: Sequence[int], operation: Any) -> Callable[[], list[int]]:
         if self._group is None:
             return partial(list, values)
         tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
-        work = dist.all_reduce(tensor, dist.ReduceOp.MAX, self._group, async_op=True)
+        work = dist.all_reduce(tensor, operation, self._group, async_op=True)
 
         def result() -> list[int]:
             self._wait(work)
-            maxima: list[int] = tensor.tolist()
-            return maxima
+            reduced: list[int] = tensor.tolist()
+            return reduced
 
         return result
 

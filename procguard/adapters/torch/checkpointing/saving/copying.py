@@ -42,7 +42,7 @@ class Copier:
         self._cost_s: float | None = None
         """How long the last snapshot delayed training. None if its buffer was used for the first time."""
         self._copy_s = 0.0
-        """How long the last snapshot took, including its background copy."""
+        """How long the last snapshot took, including the wait for other ranks and its background copy."""
 
     @internals.without_garbage_collection()
     def begin(
@@ -71,6 +71,7 @@ class Copier:
         # A detached tensor keeps its memory if the script assigns to ``.data`` or moves the model meanwhile.
         copy = buffer.copy_of(list(expected), {key: capture.data[key].detach() for key in expected})
         self._cost_s = None if is_new else state.cost_s + time.perf_counter() - began
+        self._copy_s = state.waited_s
         mirroring = self._pool.mirroring if mirror else None
         if mirroring is not None:
             mirroring.begin(part.snapshot, part.step)
@@ -114,7 +115,7 @@ class Copier:
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
-        self._copy_s = (self._cost_s or 0.0) + time.perf_counter() - began
+        self._copy_s += (self._cost_s or 0.0) + time.perf_counter() - began
         if self._cost_s is not None and not expected:  # on the CPU, this thread competes with training
             self._cost_s += time.thread_time() - began_cpu
         if mirroring is not None:

@@ -55,7 +55,9 @@ class CapturedState(NamedTuple):
     """The offset in a snapshot buffer at which the tensors end."""
     digests: Digests
     cost_s: float
-    """How long it took to find and compare the tensors."""
+    """How long it took to find and compare the tensors, without ``waited_s``."""
+    waited_s: float
+    """The wait for the other ranks. Without a snapshot, the next collective may have waited as long."""
     obstacle: str
     """Why a restarted script could not load some rank's state, or empty."""
 
@@ -174,7 +176,9 @@ class LiveState:
             if self._shares_errors:
                 self._exchange(_Outcome({}, error=error_text(error)), gather, error)
             raise
+        arrived = time.perf_counter()
         outcomes = self._exchange(own, gather)
+        waited_s = time.perf_counter() - arrived
         if replication is not None:
             found = None if outcomes is None else [each.digests for each in outcomes]
             has_changed, unverified = replication.compare(capture, content_ids, found)
@@ -183,7 +187,8 @@ class LiveState:
                 capture = self._capturer.capture(state)
         index, end = self._index_of(capture, step, serial, unverified, content_ids)
         obstacle = next((each.obstacle for each in outcomes or [own] if each.obstacle), "")
-        return CapturedState(index, capture, end, digests, cost_s + time.perf_counter() - began, obstacle)
+        cost_s += time.perf_counter() - began - waited_s
+        return CapturedState(index, capture, end, digests, cost_s, waited_s, obstacle)
 
     def _index_of(
         self,

@@ -30,7 +30,7 @@ class Voter:
         self._ranks, self._pool, self._writes, self._keep_every = ranks, pool, writes, keep_every
         self.serial = 0
         self._num_votes = 0
-        self._await_votes: Callable[[], list[int]] | None = None
+        self._await_votes: Callable[[], list[bool]] | None = None
         self._failures = Vote()
         """How this rank's last snapshot has failed. Its votes report that until a decision is made."""
 
@@ -81,7 +81,7 @@ class Voter:
     def result(self) -> Vote | None:
         """End the vote. Return the logical OR of all ranks' votes, or None if there was no vote."""
         await_votes, self._await_votes = self._await_votes, None
-        return None if await_votes is None else Vote(*map(bool, await_votes()))
+        return None if await_votes is None else Vote(*await_votes())
 
     def decide(self, agreed: Vote) -> Plan:
         """Return what all ranks do now, given the ``result`` for a step that may be saved."""
@@ -94,4 +94,4 @@ class Voter:
 
     def _cast(self, vote: Vote) -> None:
         self._num_votes += 1
-        self._await_votes = self._ranks.begin_max(vote)
+        self._await_votes = self._ranks.begin_any(vote)
