@@ -1,9 +1,12 @@
-"""What suspended generators and objects written in C refer to."""
+"""What suspended generators, compiled functions and objects written in C refer to."""
 
 from __future__ import annotations
 
+import dis
 import gc
-from types import CellType, GeneratorType
+from collections import Counter
+from functools import lru_cache
+from types import CellType, CodeType, GeneratorType
 from typing import Any
 
 
@@ -18,3 +21,24 @@ def variables_of(generator: GeneratorType[Any, Any, Any]) -> tuple[list[Any], di
     ignored = frame, frame.f_globals, frame.f_builtins
     held = [each for each in gc.get_referents(generator, frame) if not any(each is it for it in ignored)]
     return held + gc.get_referents(*(each for each in held if type(each) is CellType)), frame.f_globals
+
+
+@lru_cache(maxsize=1024)
+def consulted_names(code: CodeType) -> frozenset[str]:
+    """Return the globals and closure variables whose values can affect what ``code`` does.
+
+    Every use counts, except ``name.append(x)``, ``name.extend(x)``, ``name += x`` and ``name[0] += x``.
+    """
+    steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    uses = Counter[str]()
+    for first, second, third in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
+        if first.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            appends = second.opname in ("LOAD_METHOD", "LOAD_ATTR") and second.argval in ("append", "extend")
+            repeats_pair = (third.opname, third.arg) in (("DUP_TOP_TWO", None), ("COPY", 2))
+            updates_item = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and repeats_pair
+            uses[first.argval] += not (appends or updates_item)
+        adds = (first.opname, first.argrepr) in (("INPLACE_ADD", ""), ("BINARY_OP", "+="))
+        if adds and second.opname in ("STORE_GLOBAL", "STORE_DEREF"):
+            uses[second.argval] -= 1
+    nested = [consulted_names(each) for each in code.co_consts if type(each) is CodeType]
+    return frozenset(name for name, count in uses.items() if count > 0).union(*nested)

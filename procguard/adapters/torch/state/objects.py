@@ -71,7 +71,7 @@ def is_part_of(value: Any, owner: Any, *, follows_libraries: bool) -> bool:
     if package in sys.stdlib_module_names or package == "procguard":
         return False
     # The internals of a library's object, such as a logger's open run, belong to the process.
-    return follows_libraries or _has_state_dict(value) or package == library_of(type(owner))
+    return follows_libraries or has_state_dict(value) or package == library_of(type(owner))
 
 
 def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
@@ -159,7 +159,7 @@ def declaration_of(value: Any) -> Declaration | None:
     if isinstance(value, nn.Module):  # its tensors are members
         has_extra = kind.get_extra_state is not nn.Module.get_extra_state
         return Declaration(value.get_extra_state, value.set_extra_state) if has_extra else None
-    if not _has_state_dict(value) or isinstance(value, DataLoader):  # the data position saves a loader
+    if not has_state_dict(value) or isinstance(value, DataLoader):  # the data position saves a loader
         return None
     if isinstance(value, torch.optim.Optimizer):
         return Declaration(value.state_dict, partial(_load_optimizer, value))
@@ -233,7 +233,7 @@ def library_of_module(module: str) -> str | None:
     return package if is_library and package != "__main__" else None
 
 
-def _has_state_dict(value: Any) -> bool:
+def has_state_dict(value: Any) -> bool:
     return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
 
 

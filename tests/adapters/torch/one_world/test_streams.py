@@ -1,5 +1,7 @@
 """A resumed stream yields what a plain ``DataLoader`` yields, and with an exact state it rereads little."""
 
+# ruff: noqa: PLW0603  # scripts keep state in globals
+
 from __future__ import annotations
 
 import multiprocessing
@@ -124,6 +126,68 @@ def without_duplicates():
     return Filtered()
 
 
+def with_a_quota():
+    global used
+    used = 0
+
+    class Limited(Counting):
+        def __iter__(self):
+            global used
+            for sample in super().__iter__():
+                used += 1
+                if used < 1180:
+                    yield sample
+            used = 0
+
+    return Limited()
+
+
+def with_a_quota_in_the_class():
+    class Limited(Counting):
+        used = 0
+
+        def __iter__(self):
+            for sample in super().__iter__():
+                type(self).used += 1
+                if self.used < 1180:
+                    yield sample
+            type(self).used = 0
+
+    return Limited()
+
+
+def with_a_shared_list():
+    global rare
+    rare = []
+
+    class Delayed(Counting):
+        def __iter__(self):
+            for sample in super().__iter__():
+                if sample["x"][0] in (10, 410):
+                    rare.append({"x": sample["x"].floor()})
+                yield sample
+            while rare:
+                yield rare.pop()
+
+    return Delayed()
+
+
+def with_logs():
+    global count, positions, totals
+    count, positions, totals = 0, [], {"samples": 0}
+
+    class Logged(Counting):
+        def __iter__(self):
+            global count
+            for sample in super().__iter__():
+                count += 1
+                totals["samples"] += 1
+                positions.append(self.position)
+                yield sample
+
+    return Logged()
+
+
 class Cursor(Counting):
     def __next__(self):
         self.position += 1
@@ -186,10 +250,14 @@ LOADERS = {
         StopsEarly,
         HoldsBackRareSamples,
         without_duplicates,
+        with_a_quota,
+        with_a_quota_in_the_class,
+        with_a_shared_list,
+        with_logs,
     ],
 )
 def test_a_stream_continues_exactly_whether_or_not_its_state_is_complete(tmp_path, stream, loader):
-    is_exact = stream in (Counting, KeepsLoadedPosition, StateInIterator)
+    is_exact = stream in (Counting, KeepsLoadedPosition, StateInIterator, with_logs)
     check(lambda: DataLoader(stream(), BATCH_SIZE, **LOADERS[loader]), tmp_path, is_exact=is_exact)
 
 

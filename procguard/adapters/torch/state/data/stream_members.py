@@ -29,7 +29,7 @@ class Start:
         self._undo = stream_variables.backup(owner for owner, _ in self._members)
         self._dataset, self._declared = attributes.graph.object_at("dataset"), None
         with suppress(Exception), rng.preserved():
-            if has_state(self._dataset):
+            if objects.has_state_dict(self._dataset):
                 self._declared = deepcopy(self._dataset.state_dict())
 
     def restore(self) -> None:
@@ -50,15 +50,11 @@ class Start:
             undo()
 
 
-def has_state(value: Any) -> bool:
-    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
-
-
 def describe(graph: ObjectGraph) -> Description:
     return {
         node.path: {key: _literal(node, value) for key, value in objects.members_of(owner).items()}
         for node, owner in _owners(graph)
-        if has_state(owner)
+        if objects.has_state_dict(owner)
     }
 
 

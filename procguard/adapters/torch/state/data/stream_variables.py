@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.internals.references import referents, variables_of
+from procguard.adapters.torch.internals.references import consulted_names, referents, variables_of
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.values import SCALARS
 
@@ -32,7 +32,9 @@ class Scope(Enum):
     LOCAL = auto()
     ATTRIBUTE = auto()
     SHARED = auto()
-    """A global or a closure, which the rest of the script sees too."""
+    """A global, a closure or a class attribute, which the rest of the script sees too."""
+    LOG = auto()
+    """A global or a closure to which a function only adds."""
 
 
 class Variable(NamedTuple):
@@ -43,12 +45,14 @@ class Variable(NamedTuple):
 
 
 def summarize(roots: Iterable[Any]) -> list[str]:
-    """Return ``name=summary`` for what can steer later samples. Shared lists and numbers are mostly logs."""
+    """Return ``name=summary`` for what can steer later samples."""
     found = set()
     for name, scope, value, _ in _variables(roots):
         if rng.is_generator(value):
             found.add(f"{name}=random {_checksum_of(value)}")
-        elif isinstance(value, (set, dict) if scope is Scope.SHARED else _MUTABLE) and value:
+        elif scope is Scope.SHARED and (type(value) in SCALARS or isinstance(value, (tuple, *_MUTABLE))):
+            found.add(f"{name}={_checksum_of_contents(value)}")
+        elif scope is not Scope.LOG and isinstance(value, _MUTABLE) and value:
             found.add(f"{name}=size {_size_of(value)}")
         elif type(value) is int and scope is Scope.LOCAL and value:
             found.add(f"{name}={value}")
@@ -103,18 +107,43 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
         for key, each in objects.members_of(value).items()
     ]
     bases = [each for each in kind.__mro__ if objects.library_of(each) is None]
+    for base in bases:
+        attributes += _data_attributes(base, vars(base))
     return attributes, [each for base in bases for each in vars(base).values() if type(each) is FunctionType]
 
 
 def _shared_variables(function: FunctionType) -> Iterator[Variable]:
     code, namespace = function.__code__, function.__globals__
+    scopes = dict.fromkeys(consulted_names(code), Scope.SHARED)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         for value in referents(cell):
-            yield Variable(name, Scope.SHARED, value, partial(setattr, cell, "cell_contents"))
+            yield Variable(name, scopes.get(name, Scope.LOG), value, partial(setattr, cell, "cell_contents"))
     for name in _names_in(code) & namespace.keys():
-        yield Variable(name, Scope.SHARED, namespace[name], partial(namespace.__setitem__, name))
+        value = namespace[name]
+        yield Variable(name, scopes.get(name, Scope.LOG), value, partial(namespace.__setitem__, name))
+        if _is_script_namespace(value):
+            yield from _data_attributes(value, _names_in(code) & vars(value).keys())
     for value in function.__defaults__ or ():
         yield Variable(f"a default of {function.__qualname__}", Scope.SHARED, value)
+
+
+def _is_script_namespace(value: Any) -> bool:
+    if type(value) is ModuleType:
+        return _is_script(vars(value))
+    return issubclass(type(value), type) and objects.library_of(value) is None
+
+
+def _data_attributes(owner: type | ModuleType, names: Iterable[str]) -> Iterator[Variable]:
+    for name in names:
+        value = vars(owner)[name]
+        is_data = type(value) in (*SCALARS, *_MUTABLE, FunctionType) or rng.is_generator(value)
+        if is_data and not name.startswith("__"):
+            yield Variable(f"{owner.__name__}.{name}", Scope.SHARED, value, partial(_reset, owner, name))
+
+
+def _reset(owner: type | ModuleType, name: str, value: Any) -> None:
+    if vars(owner).get(name) is not value:  # some classes reject any assignment
+        setattr(owner, name, value)
 
 
 def _names_in(code: CodeType) -> set[str]:
@@ -135,6 +164,18 @@ def _containers_in(value: Any) -> list[Any]:
 
 def _size_of(container: Any) -> int:
     return sum(map(len, _containers_in(container)))
+
+
+def _checksum_of_contents(value: Any) -> int:
+    """Covers a scalar, or the size of a container and, if it is small, the scalars in it."""
+    if type(value) in SCALARS:
+        items = [value[:ITEMS_MAX] if isinstance(value, (str, bytes)) else value]
+    elif isinstance(value, set) or len(value) > ITEMS_MAX:
+        items = [len(value)]
+    else:
+        held = value.values() if isinstance(value, dict) else value
+        items = [_size_of(value), *(_checksum_of_contents(each) for each in held if type(each) in SCALARS)]
+    return zlib.crc32(ascii(items).encode())
 
 
 def _refill(container: Any, items: Any) -> None:

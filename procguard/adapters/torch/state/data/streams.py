@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Any
 
-from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.attributes import Attributes
 from procguard.adapters.torch.state.data import stream_members, stream_variables
 from procguard.adapters.torch.state.data.contents import checksums_of
@@ -84,7 +84,7 @@ class StreamReader:
         self._iterator, self._fetch = open_fetcher()
         self._batches = 0
         self._constants: set[str] | None = None
-        """The local numbers after the iteration's first batch, such as the position at which it began."""
+        """The numbers and checksums after the iteration's first batch, such as its starting position."""
         self._seeking: Iterator[SeekReply] | None = None
         self.new_bookmark: Bookmark | None = None
         self._unfinished: Bookmark | None = None
@@ -95,7 +95,7 @@ class StreamReader:
         owners = {"dataset": self._dataset}
         if self._iterator is not self._dataset:
             owners["iterator"] = self._iterator
-        return {name: each for name, each in owners.items() if stream_members.has_state(each)}
+        return {name: each for name, each in owners.items() if objects.has_state_dict(each)}
 
     # --- training -----------------------------------------------------------------------------------
 
