@@ -3,7 +3,7 @@
 groups:
   - name: procguard
     rules:
-      # The lighthouse learns the stall threshold from step times and ignores declared pauses.
+      # ProcGuard learns the stall threshold from step times and ignores declared pauses.
       - alert: ProcGuardJobStalled
         expr: procguard_job_health{state="stalled"} == 1
         for: 1m
@@ -30,6 +30,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 10 steps of job {{ $labels.job_id }} failed in 10 minutes."
+
+      - alert: ProcGuardRepeatedFailures
+        expr: increase(procguard_job_failures_total[1h]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.job_id }} keeps failing. Run procguard report for the causes and hosts."
 
       - alert: ProcGuardJobWentBack
         expr: increase(procguard_job_rolled_back_steps_total[30m]) > 0

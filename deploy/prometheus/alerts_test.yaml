@@ -107,3 +107,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job_id: a}
             exp_annotations: {summary: Job a cannot write its checkpoints. The trainers' logs give the reason.}
+
+  - name: three failures in an hour alert, and one does not
+    interval: 10m
+    input_series:
+      - {series: 'procguard_job_failures_total{job_id="a"}', values: 0 0 1 1 2 3 3}
+      - {series: 'procguard_job_failures_total{job_id="b"}', values: 0 0 1 1 1 1 1}
+    alert_rule_test:
+      - alertname: ProcGuardRepeatedFailures
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, job_id: a}
+            exp_annotations: {summary: Job a keeps failing. Run procguard report for the causes and hosts.}

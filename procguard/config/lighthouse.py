@@ -274,6 +274,8 @@ def _value_errors(source: Mapping[str, _Setting]) -> Iterator[str]:
         LighthouseConfig.model_validate(_values(source))
     except ValidationError as error:
         for details in error.errors(include_url=False):
+            if details["loc"] == ("webhook_url",):  # even an invalid URL can contain a secret
+                details["input"] = "..."
             if details["type"] != "relations":
                 yield str(from_pydantic_error(details, LighthouseConfig, locate))
 

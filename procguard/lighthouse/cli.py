@@ -39,7 +39,7 @@ from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
 from procguard.system.helper_process import linger_after_parent_exit
 from procguard.system.logs import log_output
-from procguard.system.network.webhook import Webhook
+from procguard.system.network.webhook import Webhook, url_digest
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.signals import HELPER_STOP_SIGNAL, JOB_WIDE_SIGNALS
 from procguard.transport.zmq.job_keys import server_keys
@@ -167,6 +167,8 @@ def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: st
             _health_options(config),
             owner,
             launch,
+            url_digest(config.webhook_url or ""),
+            config.http_port,
         )
         core = Core(options, epoch, time.monotonic())
         lock_mapped_pages()

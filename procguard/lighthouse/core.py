@@ -33,6 +33,7 @@ from procguard.lighthouse.events import (
 )
 from procguard.lighthouse.health.monitor import HealthMonitor
 from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.incidents.accounts import Accounts
 from procguard.lighthouse.join_requests import JoinRequests
 from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
@@ -105,6 +106,8 @@ class Core:
         self._leases.should_postpone_eviction = self.rendezvous.should_postpone_eviction
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
+        self._accounts = Accounts(options, self.members.jobs, self._outbox)
+        self._outbox.withhold = self._accounts.withhold
         self._started_at = now
         self._handlers: dict[type, Callable[[bytes, Any, float], None]] = {
             Hello: self._joins.hello,
@@ -187,6 +190,7 @@ class Core:
             runs=self.rendezvous.views(),
             counters=self.counters,
             now=now,
+            accounts={job.job_id: self._accounts.view(job, now) for job in jobs},
         )
 
     def _is_fenced(self, now: float) -> bool:
@@ -248,6 +252,10 @@ class Core:
         self._outbox.send(peer, self.snapshot(request.job_id, now))
 
     def _feed_request(self, peer: bytes, request: FeedRequest, now: float) -> None:
+        if request.account is not None:
+            receipt = self._accounts.report(request.job_id, request.token, request.account, now)
+            self._outbox.send(peer, FeedAnswer(receipt=receipt))
+            return
         job, empty = self.members.jobs.get(request.job_id), FeedAnswer(uptime_s=request.uptime_s)
         if job is None and request.notes and (launch := self.members.launches.latest.get(request.job_id)):
             launch.early_feed = launch.take_feed(now)
@@ -277,6 +285,7 @@ class Core:
         if beacon_due:
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
+            self._accounts.expire(now)
             self.rendezvous.evict_replaceable_nodes(self.node_list.lease, now)
             for job in self.members.jobs.values():
                 self._quorums.poll_standing_quorum(job, now)

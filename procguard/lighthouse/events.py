@@ -30,6 +30,9 @@ class LighthouseOptions(NamedTuple):
     """The token of the launcher that started this lighthouse, if any."""
     launch: str = ""
     """The settings that identify that launcher's job."""
+    webhook: str = ""
+    """A digest of the webhook's URL, if there is one."""
+    http_port: int = 0
 
 
 class MessageReceived(Struct, frozen=True):
@@ -119,6 +122,8 @@ class Outbox:
         self.counters: Counter[str] = Counter()
         self._acks: list[SendMessage] = []
         self.deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
+        self.withhold: Callable[[Log], bool] | None = None
+        """Returns True if it has taken charge of posting an alert."""
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to one connection. Does nothing if ``peer`` is empty."""
@@ -144,7 +149,9 @@ class Outbox:
     ) -> None:
         """Log ``text`` and post it to the alert webhook."""
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
-        self.effects.append(Log(level, text, job_id, replica_id, {**fields, **extra_fields}))
+        alert = Log(level, text, job_id, replica_id, {**fields, **extra_fields})
+        is_withheld = self.withhold is not None and self.withhold(alert)
+        self.effects.append(Log(level, text, job_id, replica_id) if is_withheld else alert)
 
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:
         """Run ``work`` in a later ``Core.step`` call, so that it does not delay replies or notifications."""

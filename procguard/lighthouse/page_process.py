@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Iterator
+import socket
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -53,23 +54,36 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
             "lighthouse": [_connect_address(config.bind), port],
             "host": config.http_host,
             "port": config.http_port,
-            "listener": listener.fileno(),
             "folder": str(folder) if folder else None,
             "log": [config.log_format, config.log_level],
         }
-        dashboard = HelperProcess(MODULE, json.dumps(options), pass_fds=[listener.fileno()])
-        with contextlib.closing(dashboard):
-            # Unless a signal killed the dashboard, a restart is pointless: it would hit the same error again.
-            dashboard.keep_running("the dashboard", RESTART_DELAY_S, only_if_killed=True)
+        with serving(listener, options):
             yield
 
 
-def _check_requirements(config: LighthouseConfig) -> None:
+@contextlib.contextmanager
+def serving(
+    listener: socket.socket, options: Mapping[str, object], environment: Mapping[str, str] | None = None
+) -> Iterator[None]:
+    """Run the dashboard's process with the given options for the duration of the context."""
+    text = json.dumps({**options, "listener": listener.fileno()})
+    dashboard = HelperProcess(MODULE, text, pass_fds=[listener.fileno()], env=environment)
+    with contextlib.closing(dashboard):
+        # Unless a signal killed the dashboard, a restart is pointless: it would hit the same error again.
+        dashboard.keep_running("the dashboard", RESTART_DELAY_S, only_if_killed=True)
+        yield
+
+
+def require_web_extra(option: str, port: int) -> None:
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
         raise ConfigError(
-            f"http_port = {config.http_port} requires FastAPI; run pip install 'procguard[web]', or unset "
-            "http_port"
+            f"{option} = {port} requires FastAPI; run pip install '.[web]' in ProcGuard's clone, or unset "
+            f"{option}"
         )
+
+
+def _check_requirements(config: LighthouseConfig) -> None:
+    require_web_extra("http_port", config.http_port)
     if config.keys and not os.environ.get(KEYS_VARIABLE):
         raise ConfigError(
             f"http_port = {config.http_port}: the dashboard needs a key to query this lighthouse; set "

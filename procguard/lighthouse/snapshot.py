@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from procguard.lighthouse.health.assessment import cost_view, health_view
 from procguard.lighthouse.members import Job, Member, Slot
+from procguard.wire.account_messages import Account
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import Reason, Settings, clipped
 from procguard.wire.snapshot_messages import (
@@ -37,20 +38,20 @@ def snapshot(
     runs: Mapping[str, RunView],
     counters: Mapping[str, int],
     now: float,
+    accounts: Mapping[str, Account | None] | None = None,
 ) -> Snapshot:
     """Return the state at ``now`` (monotonic seconds), with ages instead of timestamps."""
+    accounts, jobs = accounts or {}, sorted(jobs, key=lambda job: job.job_id)
     return Snapshot(
         epoch,
         uptime_s,
         settings,
-        tuple(
-            [_job_view(job, runs.get(job.job_id), now) for job in sorted(jobs, key=lambda job: job.job_id)]
-        ),
+        tuple([_job_view(job, runs.get(job.job_id), accounts.get(job.job_id), now) for job in jobs]),
         tuple([Counter(name, value) for name, value in sorted(counters.items())]),
     )
 
 
-def _job_view(job: Job, run: RunView | None, now: float) -> JobView:
+def _job_view(job: Job, run: RunView | None, account: Account | None, now: float) -> JobView:
     members = sorted(job.members.values(), key=lambda member: member.replica_id)
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
@@ -74,6 +75,7 @@ def _job_view(job: Job, run: RunView | None, now: float) -> JobView:
         None if run else health_view(job, now),
         job.launch.view(now) if job.launch and not run else None,
         _saved_state(job, now),
+        account,
     )
 
 

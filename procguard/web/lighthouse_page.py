@@ -1,7 +1,7 @@
-"""The subprocess that serves the dashboard of a lighthouse (the quorum server).
+"""The subprocess that serves the dashboard of a lighthouse (the quorum server) or of ``procguard-run``.
 
 ``lighthouse.page_process`` runs it as ``python -m procguard.web.lighthouse_page OPTIONS_JSON``. It exits on
-SIGTERM, and is killed if the lighthouse dies, so that a restarted lighthouse can reuse the port.
+SIGTERM, and is killed if its parent dies, so that a restarted parent can reuse the port.
 """
 
 from __future__ import annotations
@@ -32,12 +32,17 @@ def main(text: str) -> int:
         config = WebConfig(enabled=True, host=options["host"], port=options["port"])
         directory = Path(options["folder"]) if options["folder"] else None
         try:
-            target = find(str(Address(*options["lighthouse"])))._replace(origin="which serves this dashboard")
+            target, account = None, Path(options["account"]) if "account" in options else None
+            if account is None:
+                target = find(str(Address(*options["lighthouse"])))
+                target = target._replace(origin="which serves this dashboard")
             listener = socket.socket(fileno=options["listener"])
-            server = WebServer(config, None, lighthouse=target, directory=directory, listener=listener)
+            server = WebServer(
+                config, None, lighthouse=target, directory=directory, listener=listener, account_file=account
+            )
             server.start()
         except ProcGuardError as error:
-            print(f"Cannot start the lighthouse dashboard: {error}", file=sys.stderr)
+            print(f"Cannot start the dashboard: {error}", file=sys.stderr)
             return 1
         while True:
             signal.pause()

@@ -15,7 +15,11 @@ from procguard.wire.snapshot_messages import HealthState, JobView, MemberState, 
 
 
 def render_metrics(
-    guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_lighthouse: bool
+    guard: GuardSnapshot | None,
+    lighthouse: Snapshot | None,
+    *,
+    has_lighthouse: bool,
+    job: JobView | None = None,
 ) -> bytes:
     """Return the metrics in the Prometheus text format.
 
@@ -23,9 +27,15 @@ def render_metrics(
         guard: The guard's status, or None if this server has no guard.
         lighthouse: The lighthouse's status, or None if it is unreachable or not configured.
         has_lighthouse: Whether a lighthouse is configured.
+        job: A launcher's job that the lighthouse does not show.
     """
     registry = CollectorRegistry()
-    registry.register(_Metrics([*_guard_metrics(guard), *_lighthouse_metrics(lighthouse, has_lighthouse)]))
+    metrics = [*_guard_metrics(guard), *_lighthouse_metrics(lighthouse, has_lighthouse)]
+    if job is not None:
+        metrics += _job_metrics((job,))
+    elif lighthouse is not None:
+        metrics += _job_metrics(lighthouse.jobs)
+    registry.register(_Metrics(metrics))
     return generate_latest(registry)
 
 
@@ -121,18 +131,38 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
             age.add_metric([job.job_id], job.quorum.age_s)
         notices.add_metric([job.job_id], job.seq)
     yield from (members, size, age, notices)
-    yield from _cost_metrics(snapshot.jobs)
-    yield from _health_metrics(snapshot.jobs)
-    yield from _outcome_metrics(snapshot.jobs)
-    yield from _checkpoint_metrics(snapshot.jobs)
     yield from _replica_metrics(snapshot.jobs)
+
+
+def _job_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    yield from _cost_metrics(jobs)
+    yield from _health_metrics(jobs)
+    yield from _outcome_metrics(jobs)
+    yield from _checkpoint_metrics(jobs)
+    yield from _account_metrics(jobs)
+
+
+def _account_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    accounts = {job.job_id: job.account for job in jobs if job.account}
+    failures = _counter("job_host_failures", "Failures by the host at fault.", "job_id", "host")
+    nodes = _gauge("job_nodes", "Nodes that have a rank.", "job_id")
+    spares = _gauge("job_spares", "Nodes that wait as spares.", "job_id")
+    for job_id, account in accounts.items():
+        nodes.add_metric([job_id], len(account.nodes))
+        spares.add_metric([job_id], len(account.spares))
+        for host, count in dict(account.host_failures).items():
+            failures.add_metric([job_id, host], count)
+    yield from (failures, nodes, spares)
+    yield from _from_fields(
+        accounts, steps_at_risk=_gauge("job_steps_at_risk", "Steps since the newest checkpoint.", "job_id")
+    )
 
 
 def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     return _from_fields(
         {job.job_id: job.cost for job in jobs},
-        failures=_counter("job_failures", "Replicas that failed.", "job_id"),
-        departures=_counter("job_departures", "Replicas that left.", "job_id"),
+        failures=_counter("job_failures", "Failures of workers, nodes or replicas.", "job_id"),
+        departures=_counter("job_departures", "Nodes or replicas that left.", "job_id"),
         steps_lost=_counter("job_lost_steps", "Steps that were discarded.", "job_id"),
         seconds_settled=_counter(
             "job_lost_seconds", "Seconds of training lost to failures and departures.", "job_id"
@@ -189,7 +219,7 @@ def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     cost = _gauge("replica_straggler_cost_ratio", "Share of each step spent waiting for a straggler.", *names)
     for job in jobs:
         for member in job.members:
-            if job.health is None or member.state > MemberState.SUSPECT:
+            if job.health is None or job.run or member.state > MemberState.SUSPECT:
                 continue
             labels = [job.job_id, member.replica_id]
             quarantined.add_metric(labels, float(member.quarantine is not None))

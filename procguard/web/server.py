@@ -35,6 +35,7 @@ from procguard.web.pools import Pools
 from procguard.web.routes.failures import FailureRoutes
 from procguard.web.routes.guard import GuardRoutes
 from procguard.web.routes.health import HealthRoutes
+from procguard.web.routes.job import JobRoutes
 from procguard.web.routes.launchers import LauncherRoutes
 from procguard.web.routes.lighthouse import LighthouseRoutes, events_stub_router
 from procguard.web.routes.logs import LogRoutes
@@ -60,6 +61,7 @@ class WebServer:
         has_started: Returns whether the guard is ready. Called frequently from the server's thread.
         listener: A socket that is already listening, to use instead of binding one.
         logs_to_console: Whether logs go to the console. If not, a generated token is printed to stderr.
+        account_file: Where ``procguard-run`` publishes its job, to show instead of a lighthouse.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class WebServer:
         has_started: Callable[[], bool] = lambda: True,
         listener: socket.socket | None = None,
         logs_to_console: bool = True,
+        account_file: Path | None = None,
     ) -> None:
         self._logs_to_console = logs_to_console
         self._config = config
@@ -81,7 +84,11 @@ class WebServer:
         self._pools = Pools()
         self._closers: list[Callable[[], None]] = []
         self._launchers: LauncherRoutes | None = None
-        on_lighthouse = LighthouseRoutes(lighthouse, self._pools)
+        on_lighthouse = (
+            JobRoutes(account_file, self._pools)
+            if account_file
+            else LighthouseRoutes(lighthouse, self._pools)
+        )
         routers = [on_lighthouse.router()]
         snapshots: Snapshots | None = None
         if guard is not None:

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from procguard.wire.account_messages import AccountReceipt, AccountReport
 from procguard.wire.messages import Name, Seconds, Text, UInt63, optional_fields
 
 NOTES_MAX = 16
@@ -82,7 +83,7 @@ class FeedEvent(NamedTuple):
     """The number of replicas that the job needs for a step."""
 
 
-@optional_fields("lighthouse_host")
+@optional_fields("lighthouse_host", "account")
 class FeedRequest(NamedTuple):
     job_id: Name
     token: Name
@@ -98,9 +99,11 @@ class FeedRequest(NamedTuple):
     """Notes with unique IDs, which the launcher repeats until they are acknowledged."""
     lighthouse_host: Text = ""
     """This launcher's host, if it runs the lighthouse."""
+    account: AccountReport | None = None
+    """Asks for a ``receipt`` instead of events. An older lighthouse answers without one."""
 
 
-@optional_fields("server")
+@optional_fields("server", "receipt")
 class FeedAnswer(NamedTuple):
     feed: Text = ""
     """Changes with the launch and with the lighthouse. Empty if this launch has no events yet."""
@@ -118,3 +121,4 @@ class FeedAnswer(NamedTuple):
     """Echoes the request, which dates an answer that was read late."""
     server: tuple[Text, Text] | None = None
     """The token and host of the launcher that runs this lighthouse, if any."""
+    receipt: AccountReceipt | None = None

@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from procguard.wire.account_messages import Account
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import (
     CAPABILITY_LEVEL,
@@ -289,7 +290,7 @@ class HealthView(NamedTuple):
     """The size of the full job, including replicas that are down or never started, if it is known."""
 
 
-@optional_fields("divergence", "incidents", "cost", "run", "health", "outcome", "saved")
+@optional_fields("divergence", "incidents", "cost", "run", "health", "outcome", "saved", "account")
 class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
@@ -314,6 +315,8 @@ class JobView(NamedTuple):
     """The outcome of the job's latest launch. None for an elastic job or an older lighthouse."""
     saved: SavedState | None = None
     """The latest snapshot and checkpoint of any replica. None unless the job uses built-in checkpoints."""
+    account: Account | None = None
+    """What the job's launchers have last reported, if any do."""
 
 
 class Counter(NamedTuple):

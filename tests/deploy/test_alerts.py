@@ -9,6 +9,8 @@ import subprocess
 import pytest
 import yaml
 
+from procguard.report.facts import Facts
+from procguard.web.accounts import job_of
 from procguard.web.metrics import render_metrics
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import OutcomeView
@@ -17,6 +19,7 @@ from tests.cli.incident_views import stalled_job
 from tests.guard.fake_guard import FakeCommands
 from tests.harness.process import REPOSITORY
 from tests.lighthouse.scenario import SETTINGS
+from tests.report.world import World
 
 pytestmark = pytest.mark.integration
 
@@ -64,3 +67,50 @@ def test_alert_rules_refer_only_to_metrics_and_labels_that_procguard_exposes():
 )
 def test_job_and_replica_health_metrics_have_the_expected_values_for_a_stalled_job(expected_line):
     assert expected_line in scrape().splitlines()
+
+
+def accounts_of_a_troubled_world():
+    """Yield the account of a job without replicas once per minute."""
+    world = World()
+    yield from [world.account()] * 31
+    world.train(1, 30)
+    yield from [world.account()] * 4
+    world.stall(120)
+    yield from [world.account()] * 2
+    for _ in range(12):
+        world.fail()
+        world.restart()
+        world.train(25, 30)
+    world.journal.record.facts = Facts(is_checkpoint_failing=True)
+    yield from [world.account()] * 3
+
+
+@needs_promtool
+def test_the_rules_fire_on_the_metrics_of_a_job_without_replicas(tmp_path):
+    texts = [
+        render_metrics(None, None, has_lighthouse=False, job=job_of(account)).decode()
+        for account in accounts_of_a_troubled_world()
+    ]
+    scrapes = [dict(line.split() for line in text.splitlines() if line[0] != "#") for text in texts]
+    series = [
+        {"series": name, "values": " ".join(each.get(name, "_") for each in scrapes)} for name in scrapes[-1]
+    ]
+    firing = {
+        30: ["JobNotStarting"],
+        34: [],
+        36: ["JobStalled"],
+        39: ["JobWentBack", "StepsFailing", "RepeatedFailures", "CheckpointsFailing"],
+    }
+    checks = [
+        {
+            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": f'{{alertname="ProcGuard{name}"}}', "value": 1} for name in names],
+        }
+        for minute, names in firing.items()
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    file = tmp_path / "world.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(DIRECTORY / "alerts.yaml")], "tests": [test]}))
+    subprocess.run(["promtool", "test", "rules", file], check=True, timeout=120)
+    subprocess.run(["promtool", "check", "metrics"], input=texts[-1], text=True, check=True, timeout=120)

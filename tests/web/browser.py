@@ -19,7 +19,7 @@ def missing() -> str:
     try:
         import playwright.sync_api  # noqa: F401
     except ImportError:
-        return "playwright is not installed: pip install 'procguard[test]'"
+        return "playwright is not installed: pip install '.[test]'"
     return "" if any(map(shutil.which, NAMES)) else "there is no chromium: apt-get install chromium"
 
 

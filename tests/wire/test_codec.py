@@ -499,8 +499,8 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
         FeedEvent: {"cause": None, "min_replicas": 0},
-        FeedRequest: {"lighthouse_host": ""},
-        FeedAnswer: {"server": None},
+        FeedRequest: {"lighthouse_host": "", "account": None},
+        FeedAnswer: {"server": None, "receipt": None},
         CancelCause: {"shared_cause": ""},
         NodeListAnswer: {"is_other_job": False, "stop_request": "", "nodes": (), "spares": ()},
         LaunchStatus: {"remarks": ()},
@@ -554,6 +554,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "health": None,
             "outcome": None,
             "saved": None,
+            "account": None,
         },
         wire.Provenance: {"replicas": 0},
         HealthView: {"expected_replicas": None},

@@ -12,6 +12,7 @@ from typing import Any
 
 from procguard.agent.command_line import slurm
 from procguard.agent.command_line.job_plan import build_plan
+from procguard.agent.command_line.monitoring import monitoring_of
 from procguard.agent.command_line.options import parse
 from procguard.agent.command_line.slurm_stand_in import StandIn
 from procguard.agent.launch import report_failure, run_group
@@ -22,6 +23,7 @@ from procguard.errors import ChildFailedError, ProcGuardError, SignalException, 
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.process.stop_signals import treat_preemption_as_sigterm
 from procguard.report.console.launch import LaunchConsole
+from procguard.report.live.publisher import Publisher
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
 from procguard.system.text import printable_lines
@@ -32,7 +34,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
-    status, stand_in = DONE, None
+    status, stand_in, publisher = DONE, None, None
     treat_preemption_as_sigterm()  # the default action would lose the workers' snapshots
     console = LaunchConsole(is_command=True)
     level = "WARNING"
@@ -46,7 +48,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
                 os.environ.update(_script_defaults(line.options))
-                status = _launch(build_plan(line, os.environ), console)
+                plan = build_plan(line, os.environ)
+                publisher = Publisher(monitoring_of(line, plan, os.environ), console)
+                status = _launch(plan, console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
         console.stop(error.sigval)
@@ -62,6 +66,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         status = code_for(error)
     with log_output(LOG_FORMAT, level, shared_after=None if status == DONE else 0):
         console.close(status)
+        if publisher is not None:
+            publisher.close()
     if stand_in is not None:
         with log_output(LOG_FORMAT, "WARNING"):
             stand_in.finish(status)

@@ -12,6 +12,7 @@ from procguard.agent.workers.safe_packages import package_patterns
 COMMON = "options that most jobs need"
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
 FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
+MONITORING = "monitoring"
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,6 +306,33 @@ OPTIONS = (
         "S",
     ),
     Option("monitor-interval", HIDDEN, parse=values.seconds, default="0.1"),
+    Option(
+        "http-port",
+        MONITORING,
+        "Serve the job's dashboard and /metrics on this port. Requires the web extra.  "
+        "[default: PROCGUARD_LIGHTHOUSE_HTTP_PORT, or 0 for none]",
+        values.port,
+        None,
+        "PORT",
+    ),
+    Option(
+        "http-host",
+        MONITORING,
+        "IP address for --http-port. Other machines need the API token.  "
+        "[default: PROCGUARD_LIGHTHOUSE_HTTP_HOST, or 127.0.0.1]",
+        values.ip_address,
+        None,
+        "ADDRESS",
+    ),
+    Option(
+        "webhook-url",
+        MONITORING,
+        "Post each incident and the end of the job to this URL, as JSON that Slack accepts.  "
+        "[default: PROCGUARD_LIGHTHOUSE_WEBHOOK_URL]",
+        values.secret_url,
+        None,
+        "URL",
+    ),
     Option(
         "log-dir",
         OUTPUT,

@@ -21,6 +21,7 @@ from procguard.errors import UsageError
 OPTION_ENV_TEMPLATE = "PET_{}"
 ABBREVIATIONS = {
     **{f"--{'checkpoint-'[:length]}": "--checkpoint-dir" for length in range(1, len("checkpoint-") + 1)},
+    "--h": "--help",
     "--no-": "--no-python",
     "--no_": "--no-python",
     "--p": "--progress-timeout",

@@ -5,6 +5,7 @@ Each takes a string, and raises ``UsageError`` with a suggested fix if it is inv
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import shlex
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from procguard.env import parse_steps_or_duration
 from procguard.errors import UsageError
 from procguard.snapshots.storage.locations import BucketUrl, locate
 from procguard.system.signals import signal_number
+from procguard.system.text import is_http_url
 
 ValueParser = Callable[[str], Any]
 
@@ -67,6 +69,22 @@ def port(value: str) -> int:
     if not value.isdecimal() or int(value) > PORT_MAX:
         raise UsageError(f"{value!r} is not a valid port. Use a number from 0 to {PORT_MAX}")
     return int(value)
+
+
+def ip_address(value: str) -> str:
+    try:
+        return str(ipaddress.ip_address("127.0.0.1" if value == "localhost" else value))
+    except ValueError:
+        raise UsageError(f"{value!r} is not an IP address. Use 0.0.0.0 for all interfaces") from None
+
+
+def secret_url(value: str) -> str:
+    if value and not is_http_url(value):
+        raise UsageError(
+            "the value, which is not shown because it may hold a secret, is not a valid URL. Use http:// or "
+            "https://, a host, and no spaces"
+        )
+    return value
 
 
 def seconds(value: str) -> float:

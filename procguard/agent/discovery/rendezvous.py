@@ -41,8 +41,9 @@ from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
-from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings, Variable, parse_flag
+from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings, Variable, parse_address, parse_flag
 from procguard.errors import LighthouseUnreachable, UsageError
+from procguard.report.live.settings import Contact
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 
 _log = logging.getLogger(__name__)
@@ -141,6 +142,9 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             environ=environment if is_shared else {KEYS_VARIABLE: hosting.key_file if hosting else ""},
         )
         stack.callback(rendezvous.leave)
+        link.console.lighthouse = Contact(
+            parse_address(found.lighthouse), rendezvous.connect, JOB_PREFIX + run_id, is_shared
+        )
         if hosting is not None:
             hosting.on_error, hosting.on_stop_request = rendezvous.expel, link.job_stopping.set
             rendezvous.on_run_ended = hosting.run_ended

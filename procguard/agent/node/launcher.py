@@ -35,6 +35,7 @@ from procguard.lighthouse.outcome.record import deciders, has_succeeded
 from procguard.process.stop_signals import stop_signals
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.console.wording import counted
+from procguard.report.live.settings import Contact
 from procguard.system.network.health_port import report_healthy
 from procguard.system.proc import process_name
 from procguard.system.signals import signal_name
@@ -74,6 +75,7 @@ def _run_with_external_lighthouse(plan: JobPlan, console: LaunchConsole, address
     connect = partial(ZmqMemberTransport, address.host, address.port, _load_keys(plan))
     with recording(plan.checkpoint_dir, is_writer=lambda: plan.node_rank == 0) as recorder:
         recorder.follow(connect, plan.run_id, is_external=True)
+        console.lighthouse = Contact(address, connect, plan.run_id, is_separate=True)
         console.recorder = recorder
         _print_first_line(plan, console, address, is_serving=False)
         with closing(FactCollector(plan, recorder)) as facts:
@@ -102,6 +104,8 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
                 address, name = hosting.wait_until_joined(pause_unless_late), hosting.state.job
                 if hosting.is_open_to_network and console.recorder is None:
                     console.remark(OPEN_TO_ALL)
+                connect = partial(ZmqMemberTransport, address.host, address.port, hosting.keys)
+                console.lighthouse = Contact(address, connect, plan.run_id or name, is_separate=False)
                 console.recorder = hosting.recorder
                 _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
                 plan = replace(

@@ -14,6 +14,8 @@ from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, 
 from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
 from procguard.report.journal import described
+from procguard.report.live.settings import Contact
+from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder, Summary
 from procguard.system.signals import signal_name
 from procguard.wire.feed_messages import EventCause, EventKind
@@ -40,6 +42,10 @@ class LaunchConsole:
         self.errors = Errors()
         self._lines = WorkerLines(self.errors)
         self.recorder: Recorder | None = None
+        self.lighthouse: Contact | None = None
+        """Set before ``recorder``, if the job has one."""
+        self.on_report_finished: Callable[[Recorder | None, Outcome], None] = lambda recorder, outcome: None
+        self.idle_s = 0.0
         self.is_stopped = False
         """Whether the job or this node was stopped on request."""
         self.has_left = False
@@ -88,6 +94,8 @@ class LaunchConsole:
             if event is not None and not isinstance(event, (Stepped, Lost)):
                 self._relay(event)
             return
+        if isinstance(event, (Started, Stepped)):
+            self.idle_s = event.idle_s if isinstance(event, Stepped) else 0.0
         if self.recorder is not None:
             _record(self.recorder, event)
         log_lines(self._lines.step(event, time.monotonic(), self.recorder.lost_s() if self.recorder else 0.0))
@@ -124,9 +132,11 @@ class LaunchConsole:
             saved = self.saved_step if self.relaunch_step is None else self.relaunch_step
             recorder.set_final_step(self.step, saved if has_job_stopped else None)
             self._summary = recorder.finish(self._outcome(exit_code), awaits_writer=not self.has_left)
+        self.on_report_finished(recorder, self._outcome(exit_code))
 
     def close(self, exit_code: int) -> None:
         """Log the last line, if there was a first one."""
+        self.on_report_finished(self.recorder, self._outcome(exit_code))
         if self._opened_at is None:
             return
         summary, outcome = self._summary, self._outcome(exit_code)

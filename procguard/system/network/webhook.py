@@ -8,8 +8,9 @@ import logging
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
+from hashlib import sha256
 from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
@@ -23,6 +24,11 @@ RETRY_DELAYS_S = (1.0, 5.0)
 CLOSE_TIMEOUT_S = 1.0
 
 _log = logging.getLogger(__name__)
+
+
+def url_digest(url: str) -> str:
+    """Return a text by which two processes can compare their URLs without revealing them."""
+    return sha256(url.encode()).hexdigest() if url else ""
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
@@ -48,8 +54,8 @@ class Webhook:
         self.dropped = 0
         """The number of events dropped because the queue was full."""
 
-    def send(self, event: Mapping[str, Any]) -> None:
-        """Queue an event for delivery.
+    def send(self, event: Mapping[str, Any], on_done: Callable[[], None] | None = None) -> None:
+        """Queue an event for delivery. ``on_done`` is called on another thread after the last attempt.
 
         The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
         """
@@ -58,10 +64,21 @@ class Webhook:
             event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}
         if self._slots.acquire(blocking=False):
             self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode()))
+            if on_done is not None:
+                self._thread.call(on_done)
             return
         self.dropped += 1
         if self.dropped % PENDING_MAX == 1:
             _log.warning("The webhook at %s is too slow; %d events were dropped", self._host, self.dropped)
+
+    def flush(self, timeout_s: float) -> None:
+        """Wait for the pending events, including their retries."""
+        done = threading.Event()
+        self._thread.call(done.set)
+        if not done.wait(timeout_s):
+            _log.warning(
+                "The webhook at %s did not accept the last events within %g s", self._host, timeout_s
+            )
 
     def close(self) -> None:
         """Stop retrying, and wait briefly for the pending events."""
@@ -76,7 +93,7 @@ class Webhook:
                     break
                 problem = self._post(body)
             if problem:
-                _log.warning("Cannot deliver an event to %s: %s. Check webhook_url", self._host, problem)
+                _log.warning("Cannot deliver an event to %s: %s. Check --webhook-url", self._host, problem)
         finally:
             self._slots.release()
 

@@ -14,6 +14,7 @@ import { DebouncedHeadline, problemOf, Summary } from "./summary.js";
 import { Table, confirmAndSend } from "./table.js";
 import { timelineOf } from "./timeline.js";
 import { Timeline } from "./timeline_view.js";
+import { World } from "./world.js";
 
 const FIRST_LOOK_S = 1;
 const TONES = [["bad", "unhealthy"], ["busy", "pending or slow"], ["good", "running"], ["idle", "inactive"]];
@@ -75,11 +76,11 @@ class App extends Component {
 
   /** Rebuild the timeline if the events, failures or incidents have changed. */
   updateEntries() {
-    const { events, failures, incidents, rows } = store;
+    const { events, failures, incidents, accounted, rows } = store;
     const made = this.entriesOf;
-    if (made?.events === events && made.failures === failures && made.incidents === incidents) return;
-    this.entriesOf = { events, failures, incidents };
-    this.entries = timelineOf(events, failures, incidents, rows);
+    if (made?.events === events && made.failures === failures && made.incidents === incidents && made.accounted === accounted) return;
+    this.entriesOf = { events, failures, incidents, accounted };
+    this.entries = timelineOf(events, failures, incidents, rows, accounted);
   }
 
   change = (part) => this.setState(part);
@@ -99,7 +100,7 @@ class App extends Component {
       else if (this.state.opened) this.close();
       else this.setState({ selected: new Set() });
     } else if (isTyping) return;
-    else if (event.key === "/") this.search.focus();
+    else if (event.key === "/") this.search?.focus();
     else if (event.key === "?") showKeys();
     else if ("jk".includes(event.key) && !event.target.closest("tbody")) document.querySelector('.open-row[tabindex="0"]')?.focus();
     else return;
@@ -121,7 +122,7 @@ class App extends Component {
   }
 
   render(_, view) {
-    const { rows, connection, guard, hasGuard, jobs, lighthouse } = store;
+    const { rows, connection, guard, hasGuard, jobs, worlds, lighthouse } = store;
     this.updateEntries();
     const all = [...rows.values()];
     const isWhole = lighthouse || now() - connection.since > FIRST_LOOK_S; // wait briefly for the lighthouse, so that both sources appear together
@@ -131,7 +132,7 @@ class App extends Component {
     const selected = all.filter((row) => view.selected.has(row.key));
     const panel = this.panel(rows);
     const last = this.entries.find((entry) => entry.kind === "failure");
-    updateTab(connection.state === "live" ? sentence.tone : "idle", problemOf(jobs, counts.bad), connection.state);
+    updateTab(connection.state === "live" ? sentence.tone : "idle", problemOf(jobs, counts.bad, worlds), connection.state);
     return html`<div class=${`page${connection.state === "lost" ? " stale" : ""}`}>
       <header class="top">
         <span class="brand"><img src="static/icons/good.svg" alt="" width="18" height="18" />ProcGuard</span>
@@ -143,6 +144,7 @@ class App extends Component {
         ${connection.state === "refused" && html`<p class="banner" role="alert"><b>Access denied.</b> ${clean(connection.reason)}</p>`}
         ${guard?.warnings?.map((warning) => html`<p class="banner" role="alert"><b>Warning:</b> ${clean(warning)}</p>`)}
         <${Summary} rows=${all} sentence=${sentence} last=${last} open=${this.open} />
+        ${worlds.map((account) => html`<${World} key=${account.job_id} account=${account} />`)}
         <${JobCharts} jobs=${jobs} />
         ${isKnown && all.length > 0 ? html`<section class="table" aria-label="Workers and replicas">
           <div class="tools">
@@ -157,7 +159,7 @@ class App extends Component {
             <${Selection} rows=${selected} change=${this.change} />
           </div>
           <${Table} rows=${rows} view=${view} change=${this.change} open=${this.open} opened=${view.opened} hasActions=${Boolean(hasGuard && all.some((row) => row.id))} />
-        </section>` : isKnown && connection.state !== "refused" && html`<${Empty} />`}
+        </section>` : isKnown && connection.state !== "refused" && !worlds.length && html`<${Empty} />`}
       </main>
       ${panel && html`<section class="panel" aria-labelledby="panel-title">${panel}</section>`}
       <aside class="side">
@@ -168,7 +170,8 @@ class App extends Component {
 }
 
 /** Whether a timeline entry belongs to this row, by worker name or by replica ID. */
-function isOf({ name, incident }, { name: rowName, rank }) {
+function isOf(entry, { name: rowName, rank }) {
+  const [name, incident] = [entry.name, entry.incident ?? entry.accounted];
   return name === rowName || (incident && incident.replica_id === rank?.member.replica_id && incident.job === rank.job);
 }
 

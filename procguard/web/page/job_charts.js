@@ -14,8 +14,10 @@ const rateOf = (sample) => sample.steps / sample.duration_s;
 const rateText = (rate) => (rate > 0 && rate < 1 ? `${span(1 / rate)} per step` : `${rate.toFixed(1)} steps/s`);
 
 /** Failures and health incidents as `{age_s, duration_s, tone, text}`. */
-function marksOf({ incidents, health }) {
-  const failures = (incidents ?? []).filter((one) => !one.departure).map(({ age_s, replica_id, cause }) => (
+function marksOf({ incidents, health, account }) {
+  const accounted = account?.incidents.filter((one) => one.kind === "failure").map(({ at, text }) => (
+    { age_s: account.at - at, duration_s: 0, tone: "bad", text: clean(text) }));
+  const failures = accounted ?? (incidents ?? []).filter((one) => !one.departure).map(({ age_s, replica_id, cause }) => (
     { age_s, duration_s: 0, tone: "bad", text: `${replicaName(replica_id)} failed: ${clean(cause.words)}` }));
   return [...failures, ...health.incidents.map(({ age_s, duration_s, kind, reason }) => ({
     age_s, duration_s: duration_s ?? age_s, tone: kind === "stall" ? "bad" : "busy", text: `${INCIDENTS[kind] ?? kind}: ${clean(reason)}`,

@@ -85,7 +85,7 @@ function RecoveryStages({ incident }) {
   ].filter(([after_s]) => after_s !== null && after_s !== undefined);
   return html`<ol class="course">${moments.map(([after_s, what]) => html`<li><b>${after_s ? `+ ${span(after_s)}` : "0 ms"}</b>${what}</li>`)}</ol>
     <p class="cost">${[
-      incident.steps_lost > 0 ? `${counted(incident.steps_lost, "step")} lost` : "No step lost",
+      incident.steps_lost > 0 ? `${counted(incident.steps_lost, "step")} retried` : "No step retried",
       incident.seconds_lost > 0 && `${span(incident.seconds_lost)} of training lost`,
     ].filter(Boolean).join(" · ")}</p>`;
 }
@@ -118,15 +118,16 @@ export class FailurePanel extends Component {
   render({ entry, row, failures, open, close }, { report, trouble }) {
     const { failure, incident } = entry;
     const did = effects({ ...entry, incident: null });
+    const hosts = (incident ?? entry.accounted)?.hosts ?? [];
     const machine = report?.machine;
     const runs = report?.history ?? [];
     return html`
-      <${Head} title=${`${entry.name} ${entry.kind === "departure" ? "left" : "failed"}`} tone=${entry.kind === "departure" ? "idle" : "bad"} close=${close} />
+      <${Head} title=${entry.title ?? `${entry.name} ${entry.kind === "departure" ? "left" : "failed"}`} tone=${entry.kind === "departure" ? "idle" : "bad"} close=${close} />
       <p class="lead"><time>${timeOfDay(entry.at)}</time>, <${Age} since=${entry.at} /> ago
         <span class="reason">${entry.text}</span>${did.join(" · ")}</p>
       ${row && html`<div class="buttons"><button onClick=${() => open(row.key)}>${row.id ? "Log of " : ""}${row.name}</button></div>`}
       ${incident && html`<h3>Job impact</h3><${RecoveryStages} incident=${incident} />`}
-      ${!failure && incident?.hosts?.length > 0 && html`<${Facts} facts=${[["Host", incident.hosts.map(clean).join(", ")]]} />`}
+      ${!failure && hosts.length > 0 && html`<${Facts} facts=${[["Host", hosts.map(clean).join(", ")]]} />`}
       ${trouble && html`<p class="trouble">${trouble}</p>`}
       ${report && html`
         <h3>Process</h3>

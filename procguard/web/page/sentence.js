@@ -3,12 +3,13 @@
 // A sentence has a tone, a list of parts and, if something is wrong, a reason. A part is a string, `{row}` for a
 // clickable name, `{since}` for an age, or `{bad}` for highlighted text. The most urgent problem is reported.
 
+import { headlineOf } from "./accounts.js";
 import { clean, count, counted } from "./format.js";
 import { sizeOf, waitInWords } from "./jobs.js";
 import { troubleOf } from "./rows.js";
 
 /** Return the headline for the store's state and all table rows. */
-export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
+export function sentenceOf({ guard, recovery, jobs, worlds = [], hasGuard }, rows) {
   const own = hasGuard && rows.some((row) => row.id !== null) ? rows.filter((row) => row.id !== null) : rows;
   const noun = own.some((row) => row.id !== null) ? "worker" : own.some((row) => row.rank.member.group_world_size > 1) ? "rank" : "replica";
   const up = own.filter((row) => row.tone === "good" || row.state === "suspect" || row.state === "straggler");
@@ -28,6 +29,8 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
     const parts = [{ bad: `${clean(stalled.job_id)} is stalled` }, ` at step ${count(stalled.health.step)}`];
     return { tone: "bad", parts, reason: clean(stalled.health.reason) };
   }
+  const world = worlds.length > 0 && headlineOf(worlds[0]);
+  if (world && (world.tone === "bad" || own.every((row) => row.tone === "idle"))) return world;
   if (!own.length) return { tone: "idle", parts: [hasGuard ? "No workers yet" : "No replicas yet"] };
   const bad = own.filter((row) => row.tone === "bad").sort((a, b) => troubleOf(a) - troubleOf(b));
   if (bad.length) return { tone: "bad", parts: [...troubled(bad), ` · ${share}`], reason: bad[0].why };

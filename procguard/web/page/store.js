@@ -1,6 +1,7 @@
 // The dashboard's data. The guard's events and status are streamed, and the lighthouse's snapshot is polled every
 // second. Call `changed()` after modifying the store. It schedules at most one render per frame.
 
+import { byUrgency, entriesOf, isWorld } from "./accounts.js";
 import { setServerTime, startClock, stopClock, now } from "./clock.js";
 import { EventStream, reasonOf } from "./event_stream.js";
 import { LongWaits } from "./jobs.js";
@@ -23,6 +24,8 @@ export const store = {
   failures: [], // newest first
   lighthouse: null, // the response of /api/lighthouse
   jobs: [],
+  worlds: [], // the accounts of the jobs that are not in `jobs`
+  accounted: [], // timeline entries from all accounts
   jobsAt: 0,
   incidents: [],
   rows: new Map(),
@@ -115,10 +118,14 @@ async function refreshLighthouse() {
   const answer = await get("api/lighthouse", !store.hasGuard);
   if (!answer) return;
   store.lighthouse = answer;
+  const own = answer.job ? [answer.job] : [];
+  const jobs = answer.snapshot?.jobs ?? [];
+  store.worlds = byUrgency([...own, ...jobs.filter(isWorld)].map((job) => job.account));
+  if (answer.job || answer.snapshot) store.accounted = entriesOf([...own, ...jobs].flatMap((job) => job.account ?? []), store.accounted);
   if (answer.snapshot) {
     store.jobsAt = now();
-    store.jobs = longWaits.of(answer.snapshot.jobs, store.jobsAt);
-    store.incidents = incidentsOf(store.jobs, store.jobsAt, answer.snapshot.epoch, store.incidents);
+    store.jobs = longWaits.of(jobs.filter((job) => !isWorld(job)), store.jobsAt);
+    store.incidents = incidentsOf(store.jobs.filter((job) => !job.account), store.jobsAt, answer.snapshot.epoch, store.incidents);
   } else store.jobs = [];
   updateRows();
   noteBeats();

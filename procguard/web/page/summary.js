@@ -1,6 +1,7 @@
 // The summary at the top of the dashboard: the headline, its reason, and each job's progress. Its height is stable.
 
 import { html } from "./vendor/htm-preact.js";
+import { STATES } from "./accounts.js";
 import { Age } from "./clock.js";
 import { clean, count, counted, percent, span } from "./format.js";
 import { HEALTH_TONES, sizeOf, stepOf, waitInWords } from "./jobs.js";
@@ -36,18 +37,20 @@ export class DebouncedHeadline {
 const problemKey = ({ tone, parts }) => [tone, ...parts.map((part) => part.row?.key ?? part.bad ?? "")].join("/");
 
 /** The main problem in a word or two, or an empty string. */
-export function problemOf(jobs, bad) {
+export function problemOf(jobs, bad, worlds = []) {
+  const world = worlds.find(({ state }) => STATES[state].tone === "bad");
+  if (world) return world.state;
   const state = ["stalled", "degraded"].find((one) => jobs.some((job) => job.health?.state === one));
   return bad && state !== "stalled" ? `${count(bad)} unhealthy` : (state ?? "");
 }
 
 export function Summary({ rows, sentence, last, open }) {
-  const { jobs, lighthouse } = store;
+  const { jobs, worlds, lighthouse } = store;
   const bad = rows.filter((row) => row.tone === "bad").length;
   const isSilent = lighthouse?.address && !lighthouse.reachable;
   return html`<div class="summary">
     <h1><span class=${`dot ${sentence.tone}`}></span><span class="words"><${Parts} parts=${sentence.parts} open=${open} /></span></h1>
-    <p class="unseen" role="status">${problemOf(jobs, bad) || "All healthy"}</p>
+    <p class="unseen" role="status">${problemOf(jobs, bad, worlds) || "All healthy"}</p>
     <${Reason} sentence=${sentence} last=${last} open=${open} />
     ${jobs.length > 0 && html`<ul class="jobs" aria-label="Jobs">
       ${jobs.map((job) => html`<${Job} key=${job.job_id} job=${job} />`)}</ul>`}
@@ -94,7 +97,7 @@ function Job({ job }) {
     ${job.quorum && html`<span title=${job.quorum.replica_ids.map(clean).join(", ")}>quorum of ${job.quorum.replica_ids.length}</span>`}
     ${wait && html`<span class="busy">waiting for a quorum, ${wait}</span>`}
     ${job.divergence && html`<span class="bad">diverged: ${clean(job.divergence.divergence.words)}</span>`}
-    ${incidents?.length > 0 && html`<span>${incidents.join(" and ")} cost ${span(cost.seconds_lost)} and ${counted(cost.steps_lost, "step")}</span>`}
+    ${incidents?.length > 0 && html`<span>${incidents.join(" and ")} cost ${span(cost.seconds_lost)} and ${counted(cost.steps_lost, job.account ? "step" : "retried step")}</span>`}
     ${health && health.goodput !== null && html`<span title="Stalls, failed steps and missing replicas lower it">goodput ${percent(health.goodput)}</span>`}
     ${!health && cost && cost.training_ratio !== null && html`<span title="Effective training time ratio">trained ${percent(cost.training_ratio)} of the time</span>`}
   </li>`;

@@ -11,9 +11,9 @@ const REDUNDANT_HEALTH = /^(healthy|starting|stopped|dead|zombie|unknown)\b/; //
 /**
  * Entries, newest first: `{kind: "failure", key, at, name, text, failure, incident, back_s, after}` or
  * `{kind: "event", key, at, names, text}`. `back_s` is the time until the worker restarted, and `after`
- * says why it did not.
+ * says why it did not. `accounted` are the entries from accounts.js.
  */
-export function timelineOf(events, failures, incidents, rows) {
+export function timelineOf(events, failures, incidents, rows, accounted = []) {
   const replicas = new Map([...rows.values()].filter((row) => row.id && row.rank).map((row) => [row.id, row.rank]));
   const names = new Map([...replicas].map(([id, rank]) => [`${rank.job}/${rank.member.replica_id}`, clean(id)]));
   const unmatched = new Set(incidents);
@@ -37,7 +37,7 @@ export function timelineOf(events, failures, incidents, rows) {
       name: names.get(`${incident.job}/${incident.replica_id}`) ?? replicaName(incident.replica_id), text: clean(incident.cause.words).replace(/^left, /, ""), failure: null, incident, back_s: null, after: "",
     });
   }
-  entries.push(...grouped(rest));
+  entries.push(...accounted, ...grouped(rest));
   return entries.sort((a, b) => b.at - a.at).slice(0, ENTRIES_COUNT_MAX);
 }
 
@@ -85,7 +85,7 @@ export function folded(entries) {
       continue;
     }
     const later = last.get(entry.name);
-    if (later && later.text === entry.text && !later.incident && !entry.incident) later.earlier.push(entry);
+    if (later && later.text === entry.text && !later.incident && !entry.incident && !entry.accounted) later.earlier.push(entry);
     else {
       const next = { ...entry, earlier: [] };
       last.set(entry.name, next);

@@ -5,13 +5,13 @@ import { counted, span, timeOfDay } from "./format.js";
 import { folded } from "./timeline.js";
 
 /** Return short phrases that describe the consequences of a failure. */
-export function effects({ incident, back_s, after }) {
-  return [
+export function effects({ incident, accounted, back_s, after }) {
+  return accounted?.cost ?? [
     after,
     back_s !== null && `restarted after ${span(back_s)}`,
     incident?.told_count > 0 && `${counted(incident.told_count, "peer")} notified`,
     incident && incident.next_step_s !== null && `next step after ${span(incident.next_step_s)}`,
-    incident?.steps_lost > 0 && `${counted(incident.steps_lost, "step")} lost`,
+    incident?.steps_lost > 0 && `${counted(incident.steps_lost, "step")} retried`,
     incident && incident.healed_s !== null && `healed in ${span(incident.healed_s)}`,
   ].filter(Boolean);
 }
@@ -25,7 +25,7 @@ function Entry({ entry, isOpen, open }) {
   const times = entry.earlier.length + 1;
   return html`<li class=${`${entry.kind}${isOpen ? " open" : ""}`}>${time}
     <button data-key=${entry.key} onClick=${() => open(entry.key)}>
-      <b>${entry.name}</b>${entry.kind === "departure" ? " left" : " failed"}${times > 1 && html`<span class="times">${" "}${times} times since ${timeOfDay(entry.earlier.at(-1).at)}</span>`}
+      <b>${entry.title ?? entry.name}</b>${!entry.title && (entry.kind === "departure" ? " left" : " failed")}${times > 1 && html`<span class="times">${" "}${times} times since ${timeOfDay(entry.earlier.at(-1).at)}</span>`}
       <span class="cause">${entry.text}</span>
       ${did.length > 0 && html`<span class="effects">${did.join("\u00a0· ")}</span>`}
     </button></li>`;

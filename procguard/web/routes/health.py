@@ -73,6 +73,6 @@ class HealthRoutes:
     async def metrics(self) -> Response:
         """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
-        snapshot = (await self._lighthouse.snapshot_result()).snapshot
-        text = render_metrics(guard, snapshot, has_lighthouse=self._lighthouse.is_configured)
+        snapshot, _, job = await self._lighthouse.snapshot_result()
+        text = render_metrics(guard, snapshot, has_lighthouse=self._lighthouse.is_configured, job=job)
         return Response(text, media_type=CONTENT_TYPE_LATEST)

@@ -15,11 +15,12 @@ from procguard.admin.commands import OPERATOR_KEY_HINT, kill_replica
 from procguard.admin.query import Target, as_json, ask
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, UsageError
+from procguard.web.accounts import with_account
 from procguard.web.api_errors import ApiError, as_api_error
 from procguard.web.json_answer import json_answer
 from procguard.web.pools import Pools
 from procguard.web.snapshots import Cached
-from procguard.wire.snapshot_messages import Snapshot
+from procguard.wire.snapshot_messages import JobView, Snapshot
 
 CACHE_TTL_S = 0.5
 TIMEOUT_S = 2.0
@@ -34,6 +35,7 @@ class LighthouseAnswer(BaseModel):
     reachable: bool
     error: str
     snapshot: dict[str, Any] | None
+    job: dict[str, Any] | None = Field(None, description="The job of `procguard-run`, if not in `snapshot`.")
 
 
 class KillRequest(BaseModel):
@@ -58,6 +60,8 @@ class SnapshotResult(NamedTuple):
 
     snapshot: Snapshot | None
     error: str
+    job: JobView | None = None
+    """A launcher's job that the snapshot lacks."""
 
 
 def events_stub_router() -> APIRouter:
@@ -97,28 +101,24 @@ class LighthouseRoutes:
 
     async def lighthouse(self) -> Response:
         """Get the lighthouse's members, quorum, failure notifications, and incidents."""
-        snapshot, error = await self.snapshot_result()
+        snapshot, error, job = await self.snapshot_result()
         return json_answer(
             {
                 "address": str(self._target.address) if self._target else "",
                 "reachable": snapshot is not None,
                 "error": error,
                 "snapshot": as_json(snapshot) if snapshot is not None else None,
+                **({"job": as_json(job)} if job else {}),
             }
         )
 
     async def kill(self, request: KillRequest) -> ReplicaKilled:
         """Evict a replica, like `procguard kill`. Its process is not signaled."""
-        if self._target is None:
-            raise as_api_error(UsageError(NOT_CONFIGURED), 409)
-        if self._target.keys is None:
-            raise ApiError(
-                403, "this server has no operator key", remedy=f"evicting a replica {OPERATOR_KEY_HINT}"
-            )
+        target = self._operated()
         name, job = parse_name(request.replica_id), parse_name(request.job_id) if request.job_id else ""
         try:
             job_id, member = await self._pools.command(
-                partial(kill_replica, self._target, name, job, KILL_TIMEOUT_S)
+                partial(kill_replica, target, name, job, KILL_TIMEOUT_S)
             )
         except LighthouseRejected as error:
             raise as_api_error(error, 403) from None
@@ -127,10 +127,21 @@ class LighthouseRoutes:
         self._cached.invalidate()
         return ReplicaKilled(job_id=job_id, replica_id=name, incarnation=str(member.incarnation))
 
+    def _operated(self) -> Target:
+        """Return the lighthouse to which this server may send commands."""
+        if self._target is None:
+            raise as_api_error(UsageError(NOT_CONFIGURED), 409)
+        if self._target.keys is None:
+            raise ApiError(
+                403, "this server has no operator key", remedy=f"evicting a replica {OPERATOR_KEY_HINT}"
+            )
+        return self._target
+
     async def _fetch(self) -> SnapshotResult:
         if self._target is None:
             return SnapshotResult(None, NOT_CONFIGURED)
         try:
-            return SnapshotResult(await self._pools.run_io(partial(ask, self._target, "", TIMEOUT_S)), "")
+            snapshot = await self._pools.run_io(partial(ask, self._target, "", TIMEOUT_S))
         except LighthouseError as error:
             return SnapshotResult(None, str(error))
+        return SnapshotResult(snapshot._replace(jobs=tuple(map(with_account, snapshot.jobs))), "")

@@ -1,0 +1,162 @@
+"""Keeps each job's latest account, and lets exactly one launcher post each alert.
+
+The launchers do the accounting. All state here can be rebuilt from their next reports.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from itertools import islice
+
+from procguard.lighthouse.events import LighthouseOptions, Log, Outbox
+from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
+from procguard.lighthouse.members import Job
+from procguard.wire.account_messages import (
+    END,
+    KEYS_MAX,
+    Account,
+    AccountReceipt,
+    AccountReport,
+    Alert,
+    Standing,
+)
+
+KEYS_KEPT_MAX = 4_000
+COVERED_S = 2 * WRITER_SILENT_S
+"""Launchers that still report this long after a failure have posted it, even if they lost their reporter."""
+
+
+@dataclass
+class _Launcher:
+    heard_at: float = 0.0
+    standing: Standing = Standing.WAITING
+    is_leaving: bool = False
+    ended_by: str = ""
+    """The launcher that has reported the end of this one's launch. A relaunch has its own end."""
+
+
+@dataclass
+class _JobAccount:
+    account: Account | None = None
+    account_at: float = 0.0
+    heard_at: float = 0.0
+    launchers: OrderedDict[str, _Launcher] = field(default_factory=OrderedDict)
+    """By token, the longest silent first."""
+    reporter: str = ""
+    deputy: str = ""
+    posters: dict[str, str] = field(default_factory=dict)
+    """The launcher that was granted each alert."""
+    delivered: dict[str, None] = field(default_factory=dict)
+    withheld: list[tuple[float, Log]] = field(default_factory=list)
+
+    def hear(self, token: str, report: AccountReport, now: float) -> _Launcher:
+        launcher = self.launchers.setdefault(token, _Launcher())
+        self.launchers.move_to_end(token)
+        self.heard_at = launcher.heard_at = now
+        launcher.standing, launcher.is_leaving = report.standing, report.is_leaving
+        reporter = self.launchers.get(self.reporter)
+        if reporter is None or reporter.standing < launcher.standing:
+            self.reporter = token
+        if launcher.standing and (self.deputy == self.reporter or self.deputy not in self.launchers):
+            self.deputy = token
+        self.delivered.update(dict.fromkeys(key for key in report.delivered if key != END))
+        for keys in self.posters, self.delivered:
+            while len(keys) > KEYS_KEPT_MAX:
+                del keys[next(iter(keys))]
+        return launcher
+
+
+class Accounts:
+    def __init__(self, options: LighthouseOptions, jobs: dict[str, Job], outbox: Outbox) -> None:
+        self._options, self._jobs, self._outbox = options, jobs, outbox
+        self._accounts: dict[str, _JobAccount] = {}
+
+    def report(self, job_id: str, token: str, report: AccountReport, now: float) -> AccountReceipt:
+        job = self._accounts.setdefault(job_id, _JobAccount())
+        launcher, granted = job.hear(token, report, now), []
+        if token == job.reporter:
+            if report.account and not launcher.ended_by and (launcher.standing or job.account is None):
+                job.account, job.account_at = report.account, now
+            granted = [each.key for each in report.alerts if self._grant(job, token, each, report)]
+        delivered = [*islice(reversed(job.delivered), KEYS_MAX - 1)][::-1]
+        receipt = AccountReceipt(
+            report.serial,
+            is_reporter=token == job.reporter,
+            is_deputy=token == job.deputy != job.reporter,
+            granted=tuple(granted),
+            delivered=(*delivered, END) if launcher.ended_by else tuple(delivered),
+            are_all_leaving=launcher.is_leaving and all(each.is_leaving for each in job.launchers.values()),
+            account=job.account.aged(now - job.account_at) if job.account and report.wants_account else None,
+            has_webhook=bool(self._options.webhook),
+            http_port=self._options.http_port,
+        )
+        if report.is_last:
+            del job.launchers[token]
+        return receipt
+
+    def view(self, job: Job, now: float) -> Account | None:
+        """Return the job's account, unless the job has since been started without a reporting launcher."""
+        known = self._accounts.get(job.job_id)
+        if known is None or known.account is None:
+            return None
+        if not known.launchers and any(
+            m.live and m.state_since > known.heard_at for m in job.members.values()
+        ):
+            known.account = None
+            return None
+        return known.account.aged(now - known.account_at)
+
+    def withhold(self, alert: Log) -> bool:
+        """Keep back the lighthouse's own alert for a failure while launchers can report it with its cause."""
+        job = self._accounts.get(alert.job_id)
+        if job is None or not job.launchers or not alert.event or alert.event["event"] != "replica_failed":
+            return False
+        job.withheld.append((job.heard_at, Log(logging.DEBUG, alert.text, alert.job_id, event=alert.event)))
+        return True
+
+    def expire(self, now: float) -> None:
+        """Call this periodically."""
+        for job_id, job in list(self._accounts.items()):
+            while job.launchers and now - next(iter(job.launchers.values())).heard_at > WRITER_SILENT_S:
+                job.launchers.popitem(last=False)
+            job.withheld = [(at, alert) for at, alert in job.withheld if job.heard_at - at < COVERED_S]
+            if not job.launchers:
+                self._outbox.effects += [alert for _, alert in job.withheld]
+                job.withheld = []
+                if job_id not in self._jobs:
+                    del self._accounts[job_id]
+
+    def _grant(self, job: _JobAccount, token: str, alert: Alert, report: AccountReport) -> bool:
+        """Post a new alert to the lighthouse's webhook, and return whether the launcher posts it as well."""
+        if alert.key == END:
+            poster = job.launchers[token].ended_by
+            if poster not in ("", token):
+                return False
+            for each in job.launchers.values():
+                each.ended_by = each.ended_by or token
+            job.withheld = []
+        else:
+            poster = job.posters.get(alert.key, "")
+            if alert.key in job.delivered or (poster != token and poster in job.launchers):
+                return False
+            job.posters[alert.key] = token
+            if alert.event.endswith("_failed") and not poster:
+                del job.withheld[:1]
+        is_shared = bool(report.webhook) and report.webhook == self._options.webhook
+        is_covered = self._has_own_alert(alert, report)
+        # An embedded lighthouse exits with its job, and its log is not shown, so its launcher posts instead.
+        is_granted = not is_shared or bool(self._options.owner and not is_covered)
+        if not (poster or is_covered or (is_shared and is_granted)):
+            self._outbox.effects.append(Log(logging.DEBUG, alert.text, alert.job_id, event=alert._asdict()))
+        if not is_granted and alert.key != END:
+            job.delivered[alert.key] = None
+        return is_granted
+
+    def _has_own_alert(self, alert: Alert, report: AccountReport) -> bool:
+        if report.account and report.account.has_replicas:
+            return alert.event == "job_stalled"  # as health_changed
+        # The workers of a rendezvous can join the job of the same name as a replica.
+        _, is_rendezvous, run_id = alert.job_id.partition("/")
+        return bool(is_rendezvous) and run_id in self._jobs and alert.key != END

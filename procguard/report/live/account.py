@@ -1,0 +1,113 @@
+"""Renders a launch's record as an ``Account``. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from procguard.lighthouse.health.progress import STALL_FLOOR_S
+from procguard.report.console.wording import on_hosts, predicate
+from procguard.report.journal import STALL_STEPS
+from procguard.report.record import Incident, LaunchRecord, goodput
+from procguard.system.progress import WARMUP_STEPS
+from procguard.system.text import format_duration, printable
+from procguard.wire.account_messages import Account, AccountIncident, AccountState
+from procguard.wire.messages import clipped
+
+INCIDENTS_MAX, HOSTS_MAX, CULPRITS_MAX, WARNINGS_MAX, TEXT_MAX = 100, 1_000, 16, 20, 1_000
+"""These keep an account within one message."""
+
+
+def account_of(
+    record: LaunchRecord,
+    job_id: str,
+    idle_s: float = 0.0,
+    *,
+    has_replicas: bool = False,
+    expects_steps: bool = True,
+) -> Account:
+    """``idle_s`` is how long the workers of a job without replicas have made no progress."""
+    facts, checkpoint = record.facts, record.facts.checkpoint
+    incidents = [each for each in record.all_incidents if _is_listed(each, record)]
+    state, reason = _state(record, idle_s, expects_steps)
+    return Account(
+        job_id,
+        record.updated_at,
+        has_replicas,
+        state,
+        _shown(reason),
+        facts.script,
+        record.step,
+        step_s=record.step_s if record.timed_steps else None,
+        committed_at=record.accounted_at,
+        failures=record.failures,
+        host_failures=tuple(Counter(record.host_failures).most_common(HOSTS_MAX)),
+        departures=sum(each.kind == "departure" for each in incidents),
+        steps_lost=record.steps_lost,
+        lost_s=sum(record.lost_s.values(), 0.0),
+        observed_s=record.observed_s,
+        goodput=goodput(record.productive_s, record.observed_s),
+        nodes=facts.nodes,
+        spares=facts.spares,
+        snapshot_at=facts.snapshot.at if facts.snapshot else None,
+        checkpoint_at=checkpoint.at if checkpoint else None,
+        checkpoint_step=checkpoint.step if checkpoint else None,
+        is_checkpoint_failing=facts.is_checkpoint_failing,
+        steps_at_risk=facts.steps_at_risk(record.step) if facts.snapshot or checkpoint else None,
+        incidents=tuple(map(_incident, incidents[-INCIDENTS_MAX:])),
+        history=() if has_replicas else tuple(record.history),
+        warnings=tuple(map(_shown, record.warnings.values()))[:WARNINGS_MAX],
+    )
+
+
+def _is_listed(incident: Incident, record: LaunchRecord) -> bool:
+    """As in the console, the job's end stands for the departures that are part of it."""
+    is_part_of_end = record.outcome in ("finished", "stopped") and incident.back_s is None
+    return not (incident.is_superseded or (incident.kind == "departure" and is_part_of_end))
+
+
+def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[AccountState, str]:
+    unresolved = [each for each in record.incidents if each.back_s is None and _is_listed(each, record)]
+    cause = _describe(unresolved[-1]) if unresolved else ""
+    if record.outcome is not None:
+        return AccountState[record.outcome.upper()], cause if record.outcome == "failed" else ""
+    if record.first_commit_at is None:
+        is_running = record.members and not expects_steps
+        return (AccountState.TRAINING, "") if is_running else (AccountState.STARTING, cause)
+    if record.pause is not None and unresolved:
+        return AccountState.STALLED if unresolved[-1].kind == "stall" else AccountState.RESTARTING, cause
+    waiting = ""
+    if awaited := record.facts.awaited:
+        waiting = f"the other ranks wait for {on_hosts(f'rank {awaited.rank}', [awaited.host])}"
+    if record.timed_steps >= WARMUP_STEPS and idle_s > max(STALL_FLOOR_S, STALL_STEPS * record.step_s):
+        idle = f"no progress for {format_duration(idle_s)}"
+        return AccountState.STALLED, f"{idle}; {waiting}" if waiting else idle
+    return AccountState.TRAINING, waiting
+
+
+def _incident(each: Incident) -> AccountIncident:
+    return AccountIncident(
+        each.key,
+        each.kind,
+        each.at,
+        each.step,
+        each.replica,
+        each.hosts[:CULPRITS_MAX],
+        _shown(_describe(each)),
+        each.back_s,
+        each.steps_lost,
+        each.lost_s,
+    )
+
+
+def _describe(incident: Incident) -> str:
+    cause = incident.root_cause or incident.cause
+    if not incident.replica:
+        return on_hosts(cause, [host for host in incident.hosts if host not in cause])
+    subject = on_hosts(f"replica {incident.replica}", incident.hosts)
+    if incident.kind == "stall":
+        return f"training is stalled by {subject}: {cause}"
+    return f"{subject} {cause if incident.kind == 'divergence' else predicate(cause)}"
+
+
+def _shown(text: str) -> str:
+    return clipped(printable(text), TEXT_MAX)

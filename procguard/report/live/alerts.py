@@ -1,0 +1,72 @@
+"""Decides which alerts an account calls for. No I/O."""
+
+from __future__ import annotations
+
+from procguard.report.console.wording import counted, sentences
+from procguard.wire.account_messages import END, Account, AccountIncident, AccountState, Alert
+from procguard.wire.messages import clipped
+
+SETTLE_S = 3.0
+"""How long an incident waits for its diagnosis, which can change its kind, cause and hosts."""
+_EVENTS = {
+    "failure": ("worker_failed", "replica_failed"),
+    "departure": ("node_left", "replica_left"),
+    "exclusion": ("node_left", "replica_excluded"),
+    "divergence": ("replica_diverged", "replica_diverged"),
+    "stall": ("job_stalled", "job_stalled"),
+}
+"""The event for each kind of incident, without and with replicas."""
+
+
+class Alerts:
+    def __init__(self) -> None:
+        self._seen_at: dict[str, float] = {}
+
+    def due(
+        self, account: Account, now: float, attempt: str = "", *, is_leaving: bool = False
+    ) -> list[Alert]:
+        """Return all alerts so far, oldest first, including those that were delivered.
+
+        ``attempt`` is that of the record.
+        """
+        self._seen_at = {each.key: self._seen_at.get(each.key, now) for each in account.incidents}
+        incidents = [
+            each
+            for each in account.incidents
+            if account.has_ended
+            # While this node stops, a departure may yet turn out to be the job's end.
+            or (now - self._seen_at[each.key] >= SETTLE_S and not is_leaving)
+        ]
+        if account.state is AccountState.STALLED and not account.has_replicas:
+            # The record of such a job lists a stall only once it is over, under the same key.
+            key = f"{attempt}/stall-{account.step}"
+            incidents.append(AccountIncident(key, "stall", account.at, account.step, "", (), account.reason))
+        alerts = [_incident_alert(account, each) for each in incidents]
+        return [*alerts, _end_alert(account)] if account.has_ended else alerts
+
+
+def _incident_alert(account: Account, incident: AccountIncident) -> Alert:
+    return Alert(
+        incident.key,
+        _EVENTS[incident.kind][account.has_replicas],
+        clipped(sentences(f"Job {account.job_id}{_at_step(incident.step)}: {incident.text}")),
+        account.job_id,
+        incident.step,
+        account.failures,
+        incident.replica,
+        incident.hosts,
+    )
+
+
+def _end_alert(account: Account) -> Alert:
+    outcome = account.state.name.lower()
+    head = f"Job {account.job_id} {outcome}{_at_step(account.step)}"
+    figures = [counted(account.failures, "failure")] if account.failures else []
+    if account.goodput is not None:
+        figures.append(f"{100 * account.goodput:.1f} % goodput")
+    text = sentences(f"{head}: {account.reason}" if account.reason else head, ", ".join(figures))
+    return Alert(END, f"job_{outcome}", clipped(text), account.job_id, account.step, account.failures)
+
+
+def _at_step(step: int) -> str:
+    return f" at step {step}" if step else ""

@@ -1,0 +1,52 @@
+"""Puts the figures of a job's account in the place of the lighthouse's own estimates. No I/O."""
+
+from __future__ import annotations
+
+from procguard.wire.account_messages import Account, AccountState
+from procguard.wire.diagnosis_messages import SavedState
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, JobView
+
+_HEALTH = {
+    AccountState.STARTING: HealthState.STARTING,
+    AccountState.TRAINING: HealthState.TRAINING,
+    AccountState.FINISHED: HealthState.FINISHED,
+    AccountState.STOPPED: HealthState.FINISHED,
+}
+"""In every other state, the job is unfinished and commits no steps, which is a stall."""
+
+
+def job_of(account: Account) -> JobView:
+    """Return the view of a job that no lighthouse shows."""
+    return with_account(JobView(account.job_id, 0, 0, (), None, None, (), account=account))
+
+
+def with_account(job: JobView) -> JobView:
+    if (account := job.account) is None:
+        return job
+    ratio = max(0.0, 1 - account.lost_s / account.observed_s) if account.observed_s else None
+    counts = account.failures, account.departures, account.steps_lost
+    job = job._replace(cost=CostView(*counts, account.lost_s, account.observed_s, ratio, account.lost_s))
+    if account.has_replicas and job.health is not None:  # only the lighthouse sees each replica's health
+        return job._replace(health=job.health._replace(goodput=account.goodput))
+
+    def age_s(at: float | None) -> float | None:
+        return None if at is None else max(0.0, account.at - at)
+
+    health = HealthView(
+        _HEALTH.get(account.state, HealthState.STALLED),
+        account.reason,
+        step=account.step,
+        commit_age_s=age_s(account.committed_at),
+        step_s=account.step_s,
+        failed_steps=account.failures,  # each failure interrupts the step in progress
+        goodput=account.goodput,
+    )
+    outcome = JobOutcome[account.state.name] if account.has_ended else JobOutcome.RUNNING
+    ages = age_s(account.snapshot_at), age_s(account.checkpoint_at)
+    saved = SavedState(*ages, account.checkpoint_step, account.is_checkpoint_failing)
+    return job._replace(
+        health=health,
+        outcome=OutcomeView(outcome, account.step, account.has_ended, account.steps_lost),
+        saved=saved if account.steps_at_risk is not None or saved.is_failing else None,
+    )
