@@ -170,10 +170,6 @@ class LaunchRecord(Struct):
     steps_lost: UInt63 = 0
     steps_regained: UInt63 = 0
     """Rolled-back steps that a returning replica still had. They are not part of ``steps_lost``."""
-    steps_unsaved: UInt63 = 0
-    """The steps beyond ``step`` that a stopped launch could not save. They are part of ``steps_lost``."""
-    previous_step: UInt63 | None = None
-    """The step at which the previous launch was interrupted, or 0 if it finished."""
     failures: UInt63 = 0
     host_failures: Annotated[dict[Text, UInt63], _BOUNDED] = {}
     incidents: Annotated[list[Incident], _FEW] = []
@@ -189,12 +185,6 @@ class LaunchRecord(Struct):
     """The number of events of the last feed that the record includes."""
     members: Annotated[dict[str, Member], _BOUNDED] = {}
     replicas: UInt63 = 0
-    min_replicas: UInt63 = 0
-    attempt: Text = ""
-    """Without replicas, identifies the latest start of the workers."""
-    server: tuple[Text, Text] | None = None
-    """The token and host of the launcher that runs the last feed's lighthouse."""
-    previous_server: tuple[Text, Text] | None = None
     pause: Pause | None = None
     rollback: Rollback | None = None
     declared_s: Time = 0.0
@@ -215,6 +205,16 @@ class LaunchRecord(Struct):
     """The step over time, as the corners of a line. It is level during a pause and falls at a rollback."""
     delivered: Annotated[list[str], _BOUNDED] = []
     """The keys of the notifications that the webhook has received, oldest first."""
+    steps_unsaved: UInt63 = 0
+    """The steps beyond ``step`` that a stopped launch could not save. They are part of ``steps_lost``."""
+    previous_step: UInt63 | None = None
+    """The step at which the previous launch was interrupted, or 0 if it finished."""
+    min_replicas: UInt63 = 0
+    attempt: Text = ""
+    """Without replicas, identifies the latest start of the workers."""
+    server: tuple[Text, Text] | None = None
+    """The token and host of the launcher that runs the last feed's lighthouse."""
+    previous_server: tuple[Text, Text] | None = None
 
     @property
     def all_incidents(self) -> list[Incident]:

@@ -56,7 +56,7 @@ def last_line(
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
     figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
     if goodput is not None and step:
-        figures.append(f"{floor(1000 * goodput + 1e-6) / 10:.1f} % goodput")
+        figures.append(f"{floor(1000 * goodput) / 10:.1f} % goodput")
     text = sentences(head, ", ".join(figures), *remarks)
     return Line(f"{text} Report: {printable(report)}" if report else text, verb == "Failed")
 
