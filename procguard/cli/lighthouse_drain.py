@@ -24,7 +24,7 @@ from procguard.admin.commands import (
     seconds_since_reconnect,
     send_command,
 )
-from procguard.admin.directory import JobExited, await_lighthouse, follow, operator_target
+from procguard.admin.directory import ORIGIN, JobExited, await_lighthouse, follow, operator_target
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
 from procguard.cli.drain_directory import ACCEPTED, has_own_token, request_stop
 from procguard.cli.drain_host import drain_node, find_node
@@ -193,13 +193,27 @@ def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: floa
     with _until_job_exits(job.name):
         if lease and keys:
             target = find(lease.address, keys)
-        elif lease and lease.key and not has_own_token(job):
-            with suppress(LighthouseUnreachable, UsageError):  # this host may only share the directory
+        elif lease and lease.key and not (has_own_token(job) or _is_out_of_reach(job, timeout_s)):
+            with suppress(LighthouseUnreachable, UsageError):  # the directory needs no key
                 target = operator_target(job.name, timeout_s)
         if target is not None:
             _stop_job(job.name, target, reason, timeout_s, waits=waits)
         else:
             request_stop(job, reason, timeout_s, waits=waits)
+
+
+def _is_out_of_reach(job: JobDirectory, timeout_s: float) -> bool:
+    """Return whether this host cannot reach a lighthouse whose node is alive, as behind a firewall."""
+    address, before = job.lighthouse, job.held_lease
+    if not (before and job.record and job.record.facts.mode):  # an earlier release has no other way
+        return False
+    if address is None:
+        return True
+    with suppress(LighthouseUnreachable):
+        ask(Target(address, ORIGIN), "", timeout_s)
+        return False
+    job.refresh()
+    return job.lease is not None and job.lease.holder == before.holder and job.lease.number > before.number
 
 
 def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, waits: bool) -> None:

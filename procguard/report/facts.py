@@ -37,7 +37,7 @@ class Awaited(Struct, frozen=True):
     """What the rank is doing, if known."""
 
 
-class Facts(Struct, frozen=True):
+class Facts(Struct, frozen=True, omit_defaults=True):
     script: Text = ""
     """The name of the file or module. Its arguments are never recorded, because they can hold secrets."""
     versions: Annotated[dict[Text, Text], _BOUNDED] = {}

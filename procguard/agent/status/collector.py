@@ -66,12 +66,13 @@ class FactCollector:
         self._launched_at: float | None = None
         self._closing = threading.Event()
         recorder.set_facts(script=script_name(plan), mode="replicas" if plan.replicas else "one_world")
-        start_thread("procguard-facts", self._watch_node)
-        self._storage_thread = start_thread("procguard-facts", self._watch_storage)
+        self._threads = [
+            start_thread("procguard-facts", each) for each in (self._watch_node, self._watch_storage)
+        ]
 
     def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
         """Take the facts about the other nodes from a lighthouse."""
-        start_thread("procguard-facts", self._watch_lighthouse, connect, job_id)
+        self._threads.append(start_thread("procguard-facts", self._watch_lighthouse, connect, job_id))
 
     def accept_stop_requests(self, stop: Callable[[], object]) -> None:
         """For a job on one node that has no lease. Another thread calls ``stop``."""
@@ -92,7 +93,8 @@ class FactCollector:
             if self._listener.request:
                 self._recorder.set_facts(stop_token="")
         self._closing.set()
-        self._storage_thread.join(CLOSE_TIMEOUT_S)
+        for thread in self._threads:
+            thread.join(CLOSE_TIMEOUT_S)
 
     # --- this node
 

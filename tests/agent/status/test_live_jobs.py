@@ -8,9 +8,11 @@ import socket
 import pytest
 from click.testing import CliRunner
 
+from procguard.admin import query
 from procguard.cli.job_directory import JobDirectory
 from procguard.cli.lighthouse_drain import drain
 from procguard.cli.status_and_kill import status
+from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from tests.agent.discovery.test_hosting_jobs import REPLICA, WORKER, await_steps
 from tests.harness.ports import master_port, reserve_ports
 from tests.harness.waiting import LONG_DEADLINE_S
@@ -81,6 +83,37 @@ def test_nodes_and_a_spare_at_an_endpoint_without_a_key(job):
     found = await_status(job, lambda facts: facts.spares)
     assert (found["nodes"], found["spares"]) == ([HOST] * 2, [HOST])
     assert_drains(job, nodes)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_job_with_a_key_from_a_host_that_cannot_reach_its_lighthouse(job, monkeypatch, count):
+    closed_port = reserve_ports()
+    monkeypatch.setattr(socket, "gethostname", lambda: "login")
+    monkeypatch.setattr(
+        query, "ZmqMemberTransport", lambda host, _, keys: ZmqMemberTransport(host, closed_port, keys)
+    )
+    options = "--replicas=2", f"--nnodes={count}", f"--master-port={reserve_ports()}"
+    nodes = [launch(job, REPLICA, *options) for _ in range(count)]
+    await_steps(job.directory, 2)
+    assert await_status(job, lambda facts: len(facts.nodes) == count)["nodes"] == [HOST] * count
+    assert_drains(job, nodes)
+
+
+@pytest.mark.chaos
+def test_failing_checkpoints_are_recorded_until_a_write_succeeds(job):
+    full_disk = """
+from procguard.snapshots.directory import CheckpointDirectory
+def stage(*arguments, original=CheckpointDirectory.stage):
+    if not os.path.exists("freed"):
+        raise OSError(28, "No space left on device")
+    original(*arguments)
+CheckpointDirectory.stage = stage
+"""
+    launch(job, full_disk + STALLING, "--checkpoint-every=5")
+    assert await_status(job, lambda facts: facts.is_checkpoint_failing)["is_checkpoint_failing"]
+    job.write("freed")
+    assert await_status(job, lambda facts: not facts.is_checkpoint_failing)["checkpoint"]
 
 
 @pytest.mark.chaos
