@@ -41,7 +41,7 @@ _RANKS = re.compile(r"^ranks? [0-9, -]*[0-9]( on \S+| \(\S+\))? | \(rank [0-9]+\
 """The rank and host in a cause. A group of causes names them only if they are always the same."""
 
 
-class Launch(Struct):
+class Launch(Struct, omit_defaults=True):
     began_at: float
     ended_at: float
     outcome: Outcome | None
@@ -49,7 +49,7 @@ class Launch(Struct):
     first_step: int
     step: int
     history: list[tuple[float, int]] = []
-    """The step over time. Empty in the record of an earlier release."""
+    """The step over time. The JSON omits it for the record of an earlier release."""
 
 
 class RootCause(Struct):
@@ -108,7 +108,6 @@ def losses(report: Report) -> dict[str, float]:
     if report.mode == "one_world":
         paused[CATEGORIES["restart"]] += paused.pop(CATEGORIES["healing"])
         return paused
-    del paused[CATEGORIES["stragglers"]]  # only a job without replicas measures them
     return paused | {"Fewer replicas": report.reduced_s}
 
 
@@ -149,6 +148,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
     if unlisted := failures - sum(each.kind == "failure" for each in incidents):
         warnings.append(f"Earlier failures that are counted but not listed: {unlisted}.")
+    if mode_of(records) == "replicas" and not lost["stragglers"]:  # only one world measures them
+        del lost["stragglers"]
     facts = (trained or records)[-1].facts
     written = [each.facts.checkpoints_written for each in records if each.facts.mode]
     return Report(

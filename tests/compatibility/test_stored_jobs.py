@@ -8,6 +8,7 @@ import subprocess
 import pytest
 from click.testing import CliRunner
 
+from procguard.cli.status_and_kill import status
 from procguard.lighthouse.lease import read_lease
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
@@ -55,6 +56,9 @@ def test_everything_opens(release, released_report, place):  # noqa: F811
     else:
         assert lease.outcome.outcome.name == "STOPPED"
     assert released_report["failures"] == 1
+    shown = CliRunner().invoke(status, [f"--checkpoint-dir={place}"]).stdout
+    assert f"stopped at step {released_report['step']}," in shown
+    assert f"Last checkpoint  step {directory.steps()[0]}," in shown
     assert printed("report", place).items() >= (released_report | {"directory": place}).items()
 
 

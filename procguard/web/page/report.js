@@ -67,7 +67,7 @@ function stepTicks(least, most) {
 }
 
 function StepChart({ report }) {
-  const lines = report.launches.map((one) => one.history).filter((points) => points.length > 0);
+  const lines = report.launches.map((one) => one.history ?? []).filter((points) => points.length > 0);
   if (lines.length === 0) return null;
   const { x, between, endOf } = timeAxis(report);
   const steps = [...lines.flat().map(([, step]) => step), ...report.checkpoints.map((one) => one.step)].sort((a, b) => a - b);
