@@ -101,9 +101,10 @@ class _RoundWatch:
 
     def find_awaited(self, quiet_since: float) -> None:
         state = deadlocks.awaited_rank(note.sample for note in self._notes.values() if note.sample)
-        self.awaited = state and Awaited(
-            state.rank, clipped(state.host), quiet_since, detail=clipped(activity(state))
-        )
+        if state is None:
+            self.awaited = None
+            return
+        self.awaited = Awaited(state.rank, clipped(state.host), quiet_since, detail=clipped(activity(state)))
 
     def withdraw_sample(self) -> None:
         self.awaited = None
