@@ -131,7 +131,7 @@ def test_a_takeover_repeats_no_post_and_moves_the_dashboard(job, hook, replicas)
     options = ["--nnodes=2", "--checkpoint-dir=run"]
     options.append("--replicas=2" if replicas else "--max-restarts=3")
     first = job.launch(script, *options)
-    first.expect("Started a lighthouse" if replicas else "Still waiting")
+    first.expect("Still waiting")
     second = job.launch(script, *options)
     kill_worker(job, port)
     job.until(hook.events, "the first post")
