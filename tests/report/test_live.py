@@ -26,7 +26,8 @@ def test_the_account_follows_a_failure_and_counts_only_committed_steps_as_lost()
     assert world.account().state is AccountState.STARTING
     world.train(1, 30)
     world.fail()
-    assert world.account().state is AccountState.RESTARTING
+    world.now += 29
+    assert (world.account().state, world.account().goodput) == (AccountState.RESTARTING, pytest.approx(0.5))
     world.restart()
     world.train(28, 40)
     account = world.account()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
+from procguard.report.accounting import closed
 from procguard.report.console.wording import on_hosts, predicate
 from procguard.report.journal import STALL_STEPS
 from procguard.report.record import Incident, LaunchRecord, goodput
@@ -29,6 +30,8 @@ def account_of(
     facts, checkpoint = record.facts, record.facts.checkpoint
     incidents = [each for each in record.all_incidents if _is_listed(each, record)]
     state, reason = _state(record, idle_s, expects_steps)
+    # The goodput includes a pause in progress. ``lost_s`` waits for its end, because a counter must not fall.
+    so_far = closed(record, record.outcome, record.updated_at) if record.pause else record
     return Account(
         job_id,
         record.updated_at,
@@ -45,7 +48,7 @@ def account_of(
         steps_lost=record.steps_lost,
         lost_s=sum(record.lost_s.values(), 0.0),
         observed_s=record.observed_s,
-        goodput=goodput(record.productive_s, record.observed_s),
+        goodput=goodput(so_far.productive_s, so_far.observed_s),
         nodes=facts.nodes,
         spares=facts.spares,
         snapshot_at=facts.snapshot.at if facts.snapshot else None,

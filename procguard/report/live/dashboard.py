@@ -21,7 +21,7 @@ from procguard.system.decoding import resolved
 from procguard.system.files import replace_file
 from procguard.system.network.servers import listening_socket
 from procguard.transport.address_file import current_address
-from procguard.wire.account_messages import Account
+from procguard.wire.account_messages import Account, AccountState
 
 TOKEN_VARIABLE = "PROCGUARD_TOKEN"
 LOG = ("procguard-run: %(message)s", "info")
@@ -52,6 +52,7 @@ class Dashboard:
     def __init__(self, settings: Monitoring) -> None:
         self._settings, self._stack, self._environment = settings, ExitStack(), dict(os.environ)
         self._file: Path | None = None
+        self._has_started = False
         if not settings.is_port_inherited:
             os.environ.pop(TOKEN_VARIABLE, None)
 
@@ -78,8 +79,11 @@ class Dashboard:
             self._file, self._stack = file, stack.pop_all()
 
     def show(self, account: Account, contact: Contact | None) -> None:
-        if self._file is None:
+        is_blank = account.state is AccountState.STARTING and not account.failures
+        # During a takeover, a spare knows nothing of the job. Its counters must not fall to 0.
+        if self._file is None or (is_blank and self._has_started):
             return
+        self._has_started = account.step > 0 and account.state is not AccountState.STARTING
         published = Published(account, time.monotonic())
         if contact is not None and account.has_replicas:
             published.lighthouse = str(Address(*current_address(contact.address.host, contact.address.port)))

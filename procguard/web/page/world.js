@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/htm-preact.js";
 import { nameOf, STATES } from "./accounts.js";
-import { clean, count, counted, percent, span } from "./format.js";
+import { clean, count, counted, percent, span, timeOfDay } from "./format.js";
 
 const HOSTS_SHOWN_MAX = 64;
 
@@ -11,19 +11,22 @@ function figuresOf(account) {
   const { step, step_s, nodes, spares, steps_at_risk, checkpoint_step, snapshot_at, failures, goodput } = account;
   const ago = (at) => `${span(Math.max(0, account.at - at), true)} ago`;
   const isSaved = steps_at_risk !== null;
+  const isSettled = account.incidents.every((one) => one.kind !== "failure" || one.back_s !== null);
   const saves = [checkpoint_step !== null && ago(account.checkpoint_at), snapshot_at !== null && `snapshot ${ago(snapshot_at)}`];
   return [
     ["Step", step ? count(step) : "None yet", step_s !== null && `${span(step_s)} per step`],
     nodes.length > 0 && ["Nodes", count(nodes.length), spares.length ? counted(spares.length, "spare") : "no spares"],
     isSaved && ["Work at risk", counted(steps_at_risk, "step"), steps_at_risk > 0 && step_s !== null && `${span(steps_at_risk * step_s)} not on disk`],
     isSaved && ["Last checkpoint", checkpoint_step === null ? "None yet" : `Step ${count(checkpoint_step)}`, saves.filter(Boolean).join(", ")],
-    ["Failures", count(failures), failures > 0 && step > 0 && `${account.steps_lost ? counted(account.steps_lost, "step") : "no steps"} lost`],
+    ["Failures", count(failures), failures > 0 && step > 0 && isSettled && `${account.steps_lost ? counted(account.steps_lost, "step") : "no steps"} lost`],
     goodput !== null && ["Goodput", percent(goodput), account.lost_s > 0 && `${span(account.lost_s)} lost`],
   ].filter(Boolean);
 }
 
 /** Both axes are in percent, so the plot stretches with the page. */
-function Steps({ account: { at, history, incidents } }) {
+function Steps({ account }) {
+  const { history, incidents, state } = account;
+  const at = ["finished", "stopped", "failed"].includes(state) ? history.at(-1)[0] : account.at;
   const steps = history.map(([, step]) => step);
   const [from, least, most] = [history[0][0], Math.min(...steps), Math.max(...steps)];
   const x = (time) => Math.min(100, Math.max(0, (100 * (time - from)) / (at - from || 1)));
@@ -34,13 +37,13 @@ function Steps({ account: { at, history, incidents } }) {
     <figcaption>Steps over time<span>${range}</span></figcaption>
     <div class="plot">
       <svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label=${`Steps ${range} over ${span(at - from)}`}>
-        <polygon points=${`0,100 ${points} 100,100`} /><polyline points=${points} />
+        <polyline points=${points} />
       </svg>
       ${incidents.map((one) => html`<span key=${one.key} class=${`mark ${one.kind === "failure" ? "bad" : "busy"}`} role="img"
         aria-label=${clean(one.text)} title=${clean(one.text)}
         style=${{ left: `${x(one.at)}%`, right: `${100 - x(one.back_s === null ? at : one.at + one.back_s)}%` }}></span>`)}
     </div>
-    <p class="axis"><span>${span(at - from)} ago</span><span>now</span></p>
+    <p class="axis"><time>${timeOfDay(from)}</time><time>${timeOfDay(at)}</time></p>
   </figure>`;
 }
 
@@ -48,11 +51,11 @@ function Steps({ account: { at, history, incidents } }) {
 function Hosts({ account: { nodes, spares, host_failures, incidents, state } }) {
   const failures = new Map(host_failures);
   const down = new Set(state === "restarting" ? incidents.filter((one) => one.back_s === null).flatMap((one) => one.hosts) : []);
-  const hosts = [...new Set([...failures.keys(), ...spares, ...nodes])];
+  const hosts = [...new Set([...failures.keys(), ...nodes.toSorted(), ...spares])];
   const item = (host) => {
     const [ranked, waiting] = [nodes, spares].map((all) => all.filter((one) => one === host).length);
     const notes = [
-      ranked > 0 && ranked + waiting > 1 && counted(ranked, "node"), waiting > 0 && counted(waiting, "spare"),
+      ranked > 0 && ranked + waiting > 1 && counted(ranked, "node"), waiting > 0 && (ranked + waiting > 1 ? counted(waiting, "spare") : "spare"),
       !ranked && !waiting && "not in the job", failures.has(host) && counted(failures.get(host), "failure"),
     ];
     const tone = down.has(host) ? "bad" : ranked && state === "training" ? "good" : "idle";
