@@ -18,6 +18,7 @@ from nemesis.record import Exit
 PACKAGE = Path(__file__).resolve().parent
 PORTS = range(21000, 21400, 2)
 """Below the ephemeral range. A lighthouse also uses the next port."""
+HTTP_OFFSET = PORTS.stop - PORTS.start
 
 
 class Cluster:
@@ -30,6 +31,7 @@ class Cluster:
         self._plan, self._layout, self._directory, self._exits = plan, plan.layout, directory, exits
         self._network = network.Network(plan.layout.nodes) if plan.layout.nodes > 1 else None
         self._host, self._port = "127.0.0.1", _reserve_port(stack)
+        self.http_port = self._port + HTTP_OFFSET
         if self._network:
             stack.callback(self._network.close)
             self._host = network.SWITCH_ADDRESS if plan.layout.separate else network.address(0)
@@ -65,7 +67,12 @@ class Cluster:
                 ]
             if layout.replicas == 1:
                 words = [f"--nproc-per-node={layout.ranks}", "--max-restarts=1000"]
-            words += [*settings.run_args, str(script), str(self._directory.path)]
+            words += [
+                f"--http-port={self.http_port}",
+                *settings.run_args,
+                str(script),
+                str(self._directory.path),
+            ]
             self._launchers[node] = self._start(node, ["procguard-run", *words])
 
     def launchers(self) -> dict[int, int]:
@@ -127,7 +134,7 @@ def _reserve_port(stack: ExitStack) -> int:
     lock = stack.enter_context(socket.socket(socket.AF_UNIX))
     for port in PORTS:
         with suppress(OSError):
-            for each in (port, port + 1):
+            for each in (port, port + 1, port + HTTP_OFFSET):
                 socket.create_server(("127.0.0.1", each)).close()
             lock.bind(f"\0nemesis-port-{port}")
             return port

@@ -60,6 +60,7 @@ class Directory:
         self.reference = path / "reference"
         self.hang_lock = path / "hang.lock"
         self.pause = path / "pause"
+        self.hold_exit = path / "hold_exit"
         self._events: list[Event] = []
         self._offset = 0
 

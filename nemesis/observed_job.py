@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
-from nemesis import processes
+from nemesis import account, processes
 from nemesis.directory import Directory, publish
+from nemesis.hosts import base_environment
 from nemesis.record import Episode, Event, Kind, Record
 
 POLL_S = 0.1
 STEPS_TO_FINISH = 6
+METRICS_DELAY_S_MAX = 15.0
+_SCRAPE = """
+import http.client, sys
+connection = http.client.HTTPConnection("127.0.0.1", int(sys.argv[1]), timeout=10)
+connection.request("GET", "/metrics")
+print(connection.getresponse().read().decode())
+"""
 
 
 class Abandoned(Exception):
@@ -89,6 +99,37 @@ class ObservedJob(ABC):
             publish(self.directory.last_step, self.record.last_step)
         return self.record.last_step
 
+    def finish_with_metrics(self, prefix: list[str], port: int) -> None:
+        """End the training, and record the metrics of the node that ``prefix`` runs commands on."""
+        self.directory.hold_exit.touch()
+        step, found = self.schedule_end(), None
+        self.wait(lambda: self.events("final"), "the last step")
+        deadline = time.monotonic() + METRICS_DELAY_S_MAX
+        while (found is None or found.step != step) and time.monotonic() < deadline:
+            self.sleep(1.0)
+            found = account.in_metrics(_output_of([*prefix, sys.executable, "-c", _SCRAPE, str(port)]))
+        self.directory.hold_exit.unlink()
+        self.check(found, "/metrics does not describe the job")
+        self.record.accounts += [found] if found else []
+
+    def check_accounts(self, console: str, checkpoint_dir: str | None, *, is_partial: bool = False) -> None:
+        """Compare the last lines, the report and the metrics with ``record.failures``."""
+        record, last_lines = self.record, account.in_console(console)
+        self.check(last_lines, "no node has printed that the job finished")
+        if is_partial or any(each.relaunched for each in record.episodes):
+            # Only the report covers the earlier launches.
+            steps = {each.step for each in (*last_lines, *record.accounts)}
+            self.check(steps == {record.last_step}, f"the job ends at {steps} instead of {record.last_step}")
+            record.accounts, last_lines = [], []
+        record.accounts += last_lines
+        if checkpoint_dir is not None:
+            report = _output_of(["procguard", "report", checkpoint_dir, "--json"])
+            self.check(report, "procguard report has failed")
+            record.accounts += [account.in_report(report)] if report else []
+        self.log(f"injected {record.failures}; stated {record.accounts}")
+        for problem in account.violations(record.accounts, record.failures, record.last_step or 0, console):
+            self.check(False, problem)
+
     def wait(self, condition: Callable[[], object], what: str, poll_s: float = POLL_S) -> None:
         """Wait until ``condition`` holds. Fails early if the job has ended."""
         began = time.monotonic()
@@ -108,3 +149,9 @@ class ObservedJob(ABC):
         while time.monotonic() < until:
             self.launchers()
             time.sleep(POLL_S)
+
+
+def _output_of(command: list[str]) -> str:
+    return subprocess.run(
+        command, env=base_environment(), stdout=subprocess.PIPE, text=True, check=False
+    ).stdout

@@ -62,6 +62,24 @@ class Exit(Struct):
     """How the injector caused this exit, or None if it did not."""
 
 
+class Failures(Struct):
+    """How many failures one fault must add to the job's account, and to each of ``hosts``."""
+
+    hosts: tuple[str, ...]
+    least: int = 1
+    most: int | None = 1
+    """None if the number depends on how long the fault lasts."""
+
+
+class Account(Struct):
+    """What one of ProcGuard's outputs states about the job."""
+
+    source: str
+    step: int
+    failures: int
+    hosts: dict[str, int] | None = None
+
+
 class Record(Struct):
     """What the injector did and observed in a run."""
 
@@ -74,4 +92,6 @@ class Record(Struct):
     last_step: int | None = None
     problems: list[str] = []
     """Violations that were found while the job ran."""
+    failures: list[Failures] = []
+    accounts: list[Account] = []
     cpu_s: float = 0.0

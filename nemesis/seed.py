@@ -6,6 +6,7 @@ Each seed has a process of its own, whose descendants are exactly the job's proc
 from __future__ import annotations
 
 import signal
+import socket
 import sys
 import time
 from contextlib import ExitStack
@@ -16,6 +17,24 @@ from nemesis.directory import Directory, publish
 from nemesis.faults import FAULTS, Position
 from nemesis.job import Job
 from nemesis.observed_job import Abandoned
+from nemesis.record import Failures
+
+ONE_FAILURE_PER_VICTIM = {"kill", "kill_vote", "kill_loader", "kill_two", "kill_all", "exception", "oom"}
+NO_FAILURE = {"start", "end", "nan", "oom_caught", "lighthouse", "lighthouse_term"}
+"""For the other faults, timing decides the number of failures, so the outputs only have to agree on it."""
+
+
+def _check_accounts(job: Job) -> None:
+    for episode in job.record.episodes:
+        count = len(episode.killed) if episode.fault in ONE_FAILURE_PER_VICTIM else 0
+        most = count if count or episode.fault in NO_FAILURE else None
+        job.record.failures.append(Failures((socket.gethostname(),), count, most))
+    checkpoints = str(job.directory.checkpoints) if job.plan.settings.script == "built_in" else None
+    # Without a stored record, a node that is launched again cannot know the earlier failures.
+    has_new_node = not checkpoints and any(each.cause for each in job.record.exits)
+    job.check_accounts(
+        job.directory.console.read_text(errors="replace"), checkpoints, is_partial=has_new_node
+    )
 
 
 def _run(job: Job) -> None:
@@ -41,8 +60,11 @@ def _run(job: Job) -> None:
         job.check(not stalled, f"status shows {stalled} as stalled, although the job trains")
         job.episode.ended = time.monotonic()
         job.begin("end")
-        job.schedule_end()
+        prefix = job.cluster.network.prefix(0) if job.layout.nodes > 1 else []
+        job.finish_with_metrics(prefix, job.cluster.http_port)
     job.wait_for_exit()
+    if any(each.code == 0 for each in job.record.exits):
+        _check_accounts(job)
 
 
 def main(directory: Directory) -> None:

@@ -37,6 +37,8 @@ class Worker:
         now, pid = time.monotonic(), os.getpid()
         fields |= {"host": socket.gethostname(), "world_size": self.world_size}
         self.directory.append(Event(kind, now, self.replica, self.rank, pid, step, **fields))
+        while kind == "final" and self.directory.hold_exit.exists():  # the metrics end with the launcher
+            time.sleep(0.1)
 
     def last_step(self) -> int:
         """Return the step to train to. The injector sets it after its last fault."""

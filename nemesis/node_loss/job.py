@@ -13,12 +13,13 @@ from nemesis.directory import Directory
 from nemesis.hosts import Hosts, Names, host_name
 from nemesis.observed_job import ObservedJob
 from nemesis.plan import Feature
-from nemesis.record import Event, Exit
+from nemesis.record import Event, Exit, Failures
 
 TAKEOVER_S = 20.0
 """How long replicas may pause, beyond the usual stall limit, while another node takes over the lighthouse."""
 REPLACEMENT_DELAY_S = 5.0
 STEPS_BEFORE_LOSS = 6
+HTTP_PORT = 8080
 
 
 def lighthouse_host(checkpoints: Path) -> str | None:
@@ -63,7 +64,7 @@ class NodeJob(ObservedJob):
         node = next(self._unused) if node is None else node
         layout, settings, features = self.layout, self.plan.settings, self.plan.features
         words = [f"--nnodes={'1:' * (Feature.ELASTIC in features)}{layout.nodes}"]
-        words += [f"--nproc-per-node={layout.ranks // layout.span}"]
+        words += [f"--nproc-per-node={layout.ranks // layout.span}", f"--http-port={HTTP_PORT}"]
         has_replicas = layout.replicas > 1 or Feature.ONE_REPLICA in features
         if has_replicas:
             words += [f"--replicas={layout.replicas}"]
@@ -82,6 +83,12 @@ class NodeJob(ObservedJob):
     def inject(self, fault: str) -> None:
         """Inject one of the plan's faults."""
         self.lose(*fault.split(":"))
+
+    def finish(self) -> None:
+        """Let the job finish, and check its account."""
+        self.finish_with_metrics(self._hosts.network.prefix(max(self._training)), HTTP_PORT)
+        self.wait(lambda: not self.launchers(), "procguard-run to exit")
+        self.check_accounts(self._output(), self._checkpoint_dir)
 
     def check_end(self) -> None:
         """Check what the job has left behind. The oracle checks the rest."""
@@ -105,8 +112,7 @@ class NodeJob(ObservedJob):
         self.episode.holders = set().union(*self._training.values())
         self.episode.killed = self._training.get(node, set())
         self.log(f"losing {host_name(node)}, which runs replicas {sorted(self.episode.killed)}")
-        self._hosts.lose(node)
-        del self._running[node]
+        self._lose_node(node)
         if self.layout.replicas == 1:
             with self.unable_to_commit():
                 self.sleep(REPLACEMENT_DELAY_S)
@@ -140,6 +146,14 @@ class NodeJob(ObservedJob):
         for commit in together():
             self._training.setdefault(self._node(commit.host), set()).add(commit.replica)
         self.log(f"replicas by node at step {self.step()}: {self._training}")
+
+    def _lose_node(self, node: int) -> None:
+        self._hosts.lose(node)
+        del self._running[node]
+        self.record.failures += [Failures((host_name(node),)) for _ in self._training.get(node, ())]
+
+    def _output(self) -> str:
+        return "".join(each.read_text(errors="replace") for each in self.directory.path.glob("node-*.log"))
 
     def _replace(self, node: int, replacement: str) -> None:
         if replacement == "later":

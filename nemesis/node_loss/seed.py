@@ -35,8 +35,7 @@ def _run(job: NodeJob) -> None:
         job.inject(fault)
     job.episode.ended = time.monotonic()
     job.begin("end")
-    job.schedule_end()
-    job.wait(lambda: not job.launchers(), "procguard-run to exit")
+    job.finish()
     job.check_end()
 
 

@@ -8,6 +8,7 @@ from nemesis.hosts import host_name
 from nemesis.one_world import torchrun
 from nemesis.oracle import REPEATED_BY_DEFAULT_MAX
 from nemesis.overlap.job import DiskJob
+from nemesis.record import Failures
 
 
 class WorldJob(DiskJob):
@@ -35,6 +36,9 @@ class WorldJob(DiskJob):
         self.log(f"crash rank {commit.rank} on {host}")
         self.episode.killed |= self._training[victims[victim]]
         self._hosts.kill(victims[victim], commit.pid)
+        # After a fault that stops the workers, the rank may have been exiting already.
+        may_miss = self.episode.fault.startswith(("term", "drain"))
+        self.record.failures.append(Failures((host,), least=0 if may_miss else 1))
 
     def _settle(self) -> None:
         self.wait(lambda: self._signaled.isdisjoint(self.launchers()), "the signaled nodes to exit")

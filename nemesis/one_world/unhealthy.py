@@ -12,6 +12,7 @@ from nemesis.directory import Action, Directory, Order, Point, publish
 from nemesis.hosts import base_environment, host_name
 from nemesis.one_world.job import WorldJob
 from nemesis.one_world.schedule import AFTER_RESTART
+from nemesis.record import Failures
 
 ORDERS: dict[str, tuple[Point, Action]] = {
     "flaky": ("compute", "kill"),
@@ -46,6 +47,12 @@ class UnhealthyJob(WorldJob):
         self._drain: subprocess.Popen[bytes] | None = None
         self._straggler: int | None = None
 
+    def finish(self) -> None:
+        """Each worker that a flaky host has killed is a failure."""
+        if "flaky" in self.plan.faults[0]:
+            self.record.failures += [Failures((each.host,)) for each in self.events("obeyed", since=0.0)]
+        super().finish()
+
     def check_end(self) -> None:
         """The report names the straggler and the link, and the straggler has kept its ranks."""
         super().check_end()
@@ -72,6 +79,9 @@ class UnhealthyJob(WorldJob):
             self._hosts.terminate(node, signal.SIGUSR2)
         elif action == "cut":
             self._hosts.network.connect_pair(node, peer, False)
+            # A crash restarts the workers, and the launchers may then find the link before it fails a step.
+            least = 0 if "crash" in self.episode.fault else 1
+            self.record.failures.append(Failures((host_name(node), host_name(peer)), least))
         elif action == "drain":
             command = "procguard", "drain", host_name(node), f"--checkpoint-dir={self._checkpoint_dir}"
             prefix = self._hosts.network.prefix(None)
@@ -90,6 +100,8 @@ class UnhealthyJob(WorldJob):
         publish(self.directory.host_order(host_name(node), point), order)
         if name == "slow":
             self._straggler = node
+        elif name != "flaky":
+            self.record.failures.append(Failures(() if name == "nan" else (host_name(node),)))
 
     def _settle(self) -> None:
         while self._expected:

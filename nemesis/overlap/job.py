@@ -70,8 +70,7 @@ class OverlapJob(NodeJob):
         self.log(f"{action} {host_name(node)}, which runs replicas {sorted(self._training[node])}")
         self.episode.killed |= self._training[node]
         if action == "lose":
-            self._hosts.lose(node)
-            del self._running[node]
+            self._lose_node(node)
         else:
             self._signaled.add(node)
             self._hosts.terminate(node)
@@ -79,9 +78,6 @@ class OverlapJob(NodeJob):
     def _settle(self) -> None:
         self.wait(lambda: self._signaled.isdisjoint(self.launchers()), "the signaled nodes to exit")
         self.recover()
-
-    def _output(self) -> str:
-        return "".join(each.read_text(errors="replace") for each in self.directory.path.glob("node-*.log"))
 
 
 class DiskJob(OverlapJob):
