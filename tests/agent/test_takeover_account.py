@@ -1,0 +1,88 @@
+"""The last lines and the report stay true after the node of the lighthouse and the record is gone."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+
+import pytest
+
+from procguard.cli.stored_report import stored_report
+from tests.agent.test_console import REPLICA, STEPS, Console
+from tests.harness.ports import master_port
+from tests.harness.process import send_to_all
+from tests.harness.waiting import until
+
+pytestmark = pytest.mark.chaos
+
+FINAL_SAVE = """\
+open(f"saving-{os.getpid()}", "w").close()
+while not os.path.exists("saved"):
+    time.sleep(0.02)
+"""
+TRAINS_ONCE = """\
+import os, time
+from procguard.client import report_step
+
+for step in range(1, 0 if os.path.exists("saved") else 139):
+    report_step(step)
+    time.sleep(0.02)
+"""
+MODES = pytest.mark.parametrize("has_replicas", [False, True], ids=["one_world", "replicas"])
+
+
+def start_nodes(job, script, has_replicas):
+    """Return the lighthouse's node, its peer, and a function that starts a further node."""
+    options = [
+        "--nnodes=2",
+        "--checkpoint-dir=out",
+        "--local-addr=127.0.0.1",
+        *["--replicas=2"] * has_replicas,
+    ]
+    options.append(f"--master-port={master_port()}")
+
+    def start():
+        return Console(job, job.launch(script, *options))
+
+    host = start()
+    until(lambda: list(job.directory.glob("out/.procguard-lease/*.json")), "the first node has the lease")
+    return host, start(), start
+
+
+def figures(*nodes):
+    """Return the step and the failures on which these nodes and the report agree."""
+    outputs = [each.launcher.finish() for each in nodes]
+    print(*outputs)
+    (last,) = {each.splitlines()[-1] for each in outputs}
+    report = json.loads(stored_report(str(nodes[0].directory / "out"), as_json=True, as_html=False))
+    step, failures = report["step"], report["failures"]
+    assert re.search(rf"Finished at step {step} in .*\. {failures or 'No'} failure", last)
+    return step, failures
+
+
+@MODES
+@pytest.mark.parametrize(("number", "failures"), [(signal.SIGKILL, 1), (signal.SIGUSR2, 0)])
+def test_a_sigterm_after_a_takeover_is_no_failure(job, has_replicas, number, failures):
+    script = (
+        REPLICA.replace("weights, 1)", "weights, 1, stop_signals=['SIGTERM'])") if has_replicas else STEPS
+    )
+    host, peer, start = start_nodes(job, script, has_replicas)
+    restarted = 1 if has_replicas else 2
+    host.wait_until_ready(2).launcher.send_signal(number)
+    third = start().wait_until_ready(2 + restarted)
+    peer.launcher.terminate()
+    fourth = start().wait_until_ready(2 + 2 * restarted)
+    fourth.finish()
+    assert figures(third, fourth)[1] == failures
+
+
+@MODES
+def test_the_final_step_survives_the_loss_of_the_lighthouse_during_the_final_save(job, has_replicas):
+    replica = REPLICA.replace("manager.shutdown()\n", f"{FINAL_SAVE}manager.shutdown()\n")
+    job.write("finish", "138")
+    host, peer, start = start_nodes(job, replica if has_replicas else TRAINS_ONCE + FINAL_SAVE, has_replicas)
+    until(lambda: len(list(job.directory.glob("saving-*"))) == 2, "both nodes save")
+    send_to_all(host.launcher.family(), signal.SIGKILL)
+    job.write("saved", "")
+    assert figures(peer, *([] if has_replicas else [start()]))[0] == 138
