@@ -163,8 +163,7 @@ class EventReporter:
         if self._is_interrupted or not (failures := list(self._state.failures().values())):
             return
         # A peer's error can be recorded before the exit of the rank that has caused it.
-        crashes = [each for each in failures if -each.exitcode in CRASH_SIGNALS and not each.ended_by_agent]
-        primary = crashes or [each for each in failures if each.rank not in secondary_ranks]
+        primary = [each for each in failures if each.rank not in secondary_ranks]
         elsewhere = self._cancellation if not primary and self._console.recorder is not None else None
         if elsewhere and (elsewhere.shared_cause or elsewhere.kind is not CancelKind.WORKER_FAILED):
             self.canceled(elsewhere)
@@ -177,9 +176,11 @@ class EventReporter:
         self._interrupt(
             Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
         )
-        self._has_cause |= bool(crashes)
+        self._has_cause |= -first.exitcode in CRASH_SIGNALS and not first.ended_by_agent
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
-        if self._console.errors.has_printed(first.message):  # which replaces the list of all failures
+        if self._console.errors.has_printed(
+            root_cause(failures).message
+        ):  # which replaces the list of all failures
             log_lines(_crash_lines(failures))
         if self._cancellation is not None:
             self.note_cancellation(self._cancellation)

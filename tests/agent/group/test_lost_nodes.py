@@ -155,7 +155,7 @@ def test_a_killed_rank_is_named_although_its_peer_has_failed_sooner(node):
         0: Mock(rank=0, message="RuntimeError", exitcode=1, timestamp=1, **common),
         1: Mock(rank=1, message="", text="killed by SIGKILL", exitcode=-9, timestamp=2, **common),
     }
-    node.reporter.failed()
+    node.reporter.failed(secondary_ranks={0})
     assert node.failures() == [("a", "rank 1 (a) was killed by SIGKILL")]
 
 
