@@ -31,6 +31,7 @@ from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.quorum.standing import StandingQuorum
 from procguard.system.progress import Watchdog
 from procguard.wire.diagnosis_messages import SavedState
+from procguard.wire.feed_messages import EventKind, FeedEvent
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -390,8 +391,19 @@ class Job:
         progress = self.health.progress
         if step > progress.step and progress.has_started:
             progress.record_step(step, now)
-            self.feed(now).commit(step, progress.full_size, now)
+            if self.is_quorum_restored and not self.feed(now).has_quorum:
+                self._describe_restored_quorum(step, now)
+            else:
+                self.feed(now).commit(step, progress.full_size, now)
             self.health.dropout = None
+
+    def _describe_restored_quorum(self, step: int, now: float) -> None:
+        """The previous lighthouse may have exited before any launcher had read about its last quorum."""
+        for name, incarnation in self.last_quorum.members if self.last_quorum else ():
+            if (member := self.members.get(name)) and not self.has_ended(name, incarnation):
+                hosts = tuple(sorted({slot.process.host for slot in member.slots.values()}))
+                self.feed(now).add(FeedEvent(EventKind.JOIN, step, name, hosts, str(incarnation)), now)
+        self.feed(now).add(FeedEvent(EventKind.QUORUM, step), now)
 
     def record_step(self, member: Member, step: int, now: float) -> None:
         """Record a member's step as job progress, but only if the member is in the last quorum."""

@@ -245,7 +245,7 @@ def _charge(record: LaunchRecord, keys: set[str], category: str, seconds: float,
 def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     name, known = event.replica, record.members.get(event.replica)
     if known is not None and known.incarnation == event.text:
-        known.feed = record.feeds[-1]
+        known.feed, known.hosts = record.feeds[-1], known.hosts or event.hosts
         return
     if known is not None:
         gone = tuple(host for host in known.hosts if host not in event.hosts)
@@ -538,7 +538,7 @@ def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
         remaining=len(record.members),
         replicas=max(record.replicas, event.replicas),
         cause_kind=event.cause or UNSET,
-        min_replicas=record.min_replicas,
+        min_replicas=record.min_replicas or UNSET,
     )
 
 

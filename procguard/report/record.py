@@ -66,7 +66,7 @@ class Incident(Struct, frozen=True):
     has_culprits: bool = False
     """Whether the hosts come from a ``Note``, which takes precedence over an ``Origin``."""
     cause_kind: EventCause | UnsetType = UNSET
-    min_replicas: UInt63 = 0
+    min_replicas: UInt63 | UnsetType = UNSET
 
     def ends(self, attempt: str) -> bool:
         """Return whether this incident has interrupted that attempt of a job without replicas."""

@@ -541,3 +541,21 @@ def test_the_console_does_not_claim_that_too_few_replicas_continue():
     job.kill("b")
     (line,) = ReplicaLines(["a"], "node-a", Errors()).step(job.report().incidents, 0)
     assert line.text.endswith("Training waits, because it needs 2 replicas.")
+
+
+@pytest.mark.parametrize("survivors", ["abc", "bc"])
+def test_a_failure_that_no_launcher_has_read_counts_if_the_next_lighthouse_forms_no_quorum(survivors):
+    job = ReportedJob()
+    job.report()
+    if survivors == "bc":
+        job.kill("a")
+        job.regroup("bc")
+    job.restart()
+    job.reconnect(*survivors)
+    for step in range(12, 17):
+        for name in survivors:
+            job.trainer(name).step = step
+        job.advance(1)
+    report = job.report()
+    assert (report.step, report.steps_lost) == (16, 0)
+    assert report.host_failures == [("node-a", 1)] * (survivors == "bc")

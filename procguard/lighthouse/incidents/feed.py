@@ -23,6 +23,7 @@ class Feed:
     Attributes:
         members: the replicas that have joined a quorum, and have not ended or been left out since.
         has_lost_member: whether ``members`` has shrunk since the last quorum.
+        has_quorum: whether any event has described a quorum.
         diverged: the replicas that were reported as diverged and have not healed since.
         stopping: the replicas whose departure is recorded, although their processes have yet to leave.
         paused_s: the total duration of declared pauses.
@@ -30,7 +31,7 @@ class Feed:
 
     def __init__(self, now: float) -> None:
         self.members: dict[str, Incarnation] = {}
-        self.has_lost_member = False
+        self.has_lost_member = self.has_quorum = False
         self.diverged: set[str] = set()
         self.stopping: set[tuple[str, Incarnation]] = set()
         self.finished_step: int | None = None
@@ -47,6 +48,7 @@ class Feed:
 
     def add(self, event: FeedEvent, now: float) -> None:
         event = event._replace(text=abridge(event.text, CAUSE_MAX), detail=event.detail[:CAUSE_MAX])
+        self.has_quorum |= event.kind is EventKind.QUORUM
         for entry in filter(None, [self._commit, (now, event)]):
             self._events.append(entry)
             self._count += 1

@@ -230,7 +230,7 @@ class ReplicaLines:
 
 
 def _can_train(incident: Incident) -> bool:
-    return incident.remaining >= max(1, incident.min_replicas)
+    return incident.remaining >= (incident.min_replicas or 1)
 
 
 def _recovery_line(incident: Incident) -> Line:
