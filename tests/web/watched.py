@@ -20,8 +20,9 @@ while not os.path.exists("finish"):
     if os.environ["RANK"] == "1" and os.path.exists("kill"):
         os.remove("kill")
         os.kill(os.getpid(), 9)
-    report_step(step := step + 1)
+    step += 1
     open(f"step-{{step}}", "w").close()
+    report_step(step)
     time.sleep(0.1)
 report_step({LAST_STEP})
 """
