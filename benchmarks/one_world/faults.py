@@ -75,7 +75,7 @@ def inject(job: TrainerJob, fault: str, step: int) -> None:
     if job.mode == REPLICAS and fault in ("freeze", "hang"):
         # The launcher would replace that replica only after minutes, during which its peer trains.
         job.wait(lambda: job.step > step, "a step of the other replica", RECOVERY_LIMIT_S)
-        injected.unlink()
+        job.end_hang()
         job.signal(signal.SIGCONT)
 
 

@@ -45,6 +45,7 @@ class MultiNodeJob(TrainerJob):
 
     def close(self) -> None:
         self.hosts.close()
+        super().close()
 
 
 def lose_node(mode: str) -> Recovery | None:

@@ -6,6 +6,7 @@ all processes of the waiting jobs are suspended. A pair is a turn of a mode and 
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from math import sqrt
 from signal import SIGCONT, SIGSTOP
@@ -18,6 +19,7 @@ from benchmarks.report import Case, Target
 
 LAUNCHES, PAIRS_PER_LAUNCH, TURN_STEPS = 2, 20, 6
 RATIO_MAX, STEP_MS_MIN, RESOLUTION = 1.03, 200, 0.02
+RECONNECT_S = 0.3
 T_95 = 2.02
 """Student's t for a 95 % interval from 40 pairs."""
 
@@ -27,6 +29,8 @@ def pause_at(job: TrainerJob, step: int) -> float:
     earlier = list(job.directory.glob("pause-*"))
     (job.directory / f"pause-{step}").touch()
     job.signal(SIGCONT)
+    if job.mode == REPLICAS:
+        time.sleep(RECONNECT_S)  # after a suspension, replicas reconnect to the lighthouse
     for pause in earlier:
         pause.unlink()
     at = job.await_step(step)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -55,6 +56,7 @@ class TrainerJob:
         self.directory, self.mode, self._save_steps = directory, mode, save_steps
         self.launchers: list[subprocess.Popen[bytes]] = []
         self._launches = 0
+        self._locks = ExitStack()
         self._journal: list[StepStart] = []
         (directory / "journal.jsonl").touch()
 
@@ -74,6 +76,7 @@ class TrainerJob:
         self.signal(signal.SIGKILL)
         for launcher in self.launchers:
             launcher.wait()
+        self.end_hang()
 
     def console(self) -> str:
         return "\n".join(path.read_text(errors="replace") for path in sorted(self.directory.glob("*.log")))
@@ -106,9 +109,14 @@ class TrainerJob:
         self.wait(lambda: len(set.intersection(*map(steps_of, range(RANKS)))) >= 2, what, limit_s)
 
     def order(self, fault: str, step: int) -> Path:
-        """Make the last rank fail as it begins ``step``. Deleting the returned file ends a hang."""
-        (self.directory / f"fault-{step}").write_text(fault)
+        """Make the last rank fail as it begins ``step``. The returned file appears when it does."""
+        (order := self.directory / f"fault-{step}").write_text(fault)
+        fcntl.flock(self._locks.enter_context(order.open("rb")), fcntl.LOCK_EX)
         return self.directory / f"injected-{step}"
+
+    def end_hang(self) -> None:
+        """Release the lock for which a hung rank waits."""
+        self._locks.close()
 
     def has_standbys(self) -> bool:
         logs = (path.read_text() for path in self.directory.glob(f"logs-{self._launches}/*/events.jsonl"))
@@ -121,7 +129,7 @@ class TrainerJob:
             return
         hang = self.order("hang", step := self.step + 5)
         self.wait(lambda: hang.exists() and self.has_standbys(), "a standby on every node")
-        hang.unlink()
+        self.end_hang()
         self.await_all_ranks(step)
 
     def signal(self, number: int) -> None:

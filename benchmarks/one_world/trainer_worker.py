@@ -5,6 +5,7 @@ With a positive SAVE_STEPS, it saves and resumes the Trainer's own checkpoints. 
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import signal
@@ -47,8 +48,9 @@ def fail(order: Path) -> None:
     if fault == "exception":
         raise RuntimeError("injected fault")
     if fault == "hang":
-        while os.access(order, os.F_OK):
-            time.sleep(0.5)
+        # One blocking call, because the launcher does not restart a loop that still looks busy.
+        with order.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
     else:
         os.kill(os.getpid(), {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}[fault])
 

@@ -14,7 +14,7 @@ from tests.web import browser as browsers
 from tests.web.screenshots import take
 
 JOB = REPOSITORY / "build" / "example" / "procguard-run"
-WIDTH = 1100
+WIDTH = 1200
 
 
 def record_output() -> None:
