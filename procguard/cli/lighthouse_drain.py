@@ -30,6 +30,7 @@ from procguard.cli.drain_directory import ACCEPTED, has_own_token, request_stop
 from procguard.cli.drain_host import drain_node, find_node
 from procguard.cli.job_directory import JobDirectory
 from procguard.cli.status_and_kill import DIRECTORY_KEY, keys_option, lighthouse_option, timeout_option
+from procguard.client.rendezvous.connect import JOB_PREFIX
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, LighthouseUnreachable, UsageError
 from procguard.guard.cli.find_guard import not_empty
@@ -106,17 +107,13 @@ def drain(
     In a job without replicas, name a HOST. All workers save their state after the current step, and restart
     with a spare in its place, or without it if --nnodes allows that.
 
-    With --checkpoint-dir and --whole-job, name neither. The job saves its state and exits on all nodes. This
-    works on any host that can write to the directory.
+    With --checkpoint-dir and --whole-job, REPLICA is optional. The job saves its state and exits on all
+    nodes. This works on any host that can write to the directory.
     """
     directory, timeout_s = click.get_current_context().meta.get(DIRECTORY_KEY), timeout_of(timeout)
     if whole_job and directory:
         if replica is not None or job:
-            ignored = f"--job {job!r}" if replica is None else repr(replica)
-            raise UsageError(
-                f"--whole-job stops everything that runs in {directory!r}, so {ignored} would have no "
-                "effect; remove one of them"
-            )
+            _check_selection(JobDirectory(directory), replica, job, keys, timeout_s)
         _drain_job(JobDirectory(directory), keys, reason, timeout_s, waits=not no_wait)
         return
     if replica is None:
@@ -183,6 +180,26 @@ def _drain_replica(
             lambda: ask(current(), job_id, timeout_s),
             request_drain,
         )
+
+
+def _check_selection(
+    directory: JobDirectory, replica: str | None, job_id: str, keys: str | None, timeout_s: float
+) -> None:
+    """Raise unless ``replica`` and ``job_id`` select the job that runs in the directory."""
+    if (lease := directory.held_lease) and lease.key:
+        target = find(lease.address, keys) if keys else operator_target(directory.name, timeout_s)
+        for job in await_lighthouse(directory.name, target, timeout_s)[1].jobs:
+            replicas = [each.replica_id for each in job.members if job.run is None]
+            if job_id in ("", job.job_id, job.job_id.removeprefix(JOB_PREFIX)) and replica in (
+                None,
+                *replicas,
+            ):
+                return
+    words = [*([] if replica is None else [repr(replica)]), *([f"--job {job_id!r}"] if job_id else [])]
+    raise UsageError(
+        f"--whole-job stops everything that runs in {directory.name!r}, so {' '.join(words)} would have no "
+        "effect; remove one of them"
+    )
 
 
 def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: float, *, waits: bool) -> None:

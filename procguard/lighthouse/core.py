@@ -106,7 +106,7 @@ class Core:
         self._leases.should_postpone_eviction = self.rendezvous.should_postpone_eviction
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
-        self._accounts = Accounts(options, self.members.jobs, self._outbox)
+        self._accounts = Accounts(options, self.members.jobs, self.rendezvous.runs, self._outbox)
         self._outbox.withhold = self._accounts.withhold
         self._started_at = now
         self._handlers: dict[type, Callable[[bytes, Any, float], None]] = {

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from procguard.agent.command_line.job_plan import build_plan
@@ -16,7 +18,7 @@ from procguard.wire.account_messages import END, AccountReport, AccountState, Al
 from tests.lighthouse.scenario import SETTINGS
 from tests.report.world import World
 
-FAILURE = Alert("1/0", "worker_failed", "", "job", 5, 1)
+FAILURE = Alert("1/0", "replica_failed", "", "job", 5, 1)
 FINISH = Alert(END, "job_finished", "", "job", 9, 1)
 VARIABLES = {"PROCGUARD_LIGHTHOUSE_HTTP_PORT": "5000", "PROCGUARD_LIGHTHOUSE_WEBHOOK_URL": "http://a/secret"}
 
@@ -44,7 +46,7 @@ def test_a_failure_waits_for_its_diagnosis_unless_the_job_ends():
     (alert,) = alerts.due(world.account(), SETTLE_S)
     assert alert.text == "Job job at step 30: rank 1 (b) was killed by SIGKILL."
     world.journal.record.outcome = "failed"
-    assert [each.event for each in Alerts().due(world.account(), 0.0)] == ["worker_failed", "job_failed"]
+    assert [each.event for each in Alerts().due(world.account(), 0.0)] == ["replica_failed", "job_failed"]
 
 
 def test_a_stall_is_one_alert_while_it_lasts_and_afterward():
@@ -60,10 +62,10 @@ def test_a_stall_is_one_alert_while_it_lasts_and_afterward():
 
 
 class Arbiter:
-    def __init__(self, owner=""):
+    def __init__(self, owner="", runs=()):
         self.outbox, self.now = Outbox(), 0.0
         options = LighthouseOptions(SETTINGS, 1, 1, False, owner=owner, webhook="shared")
-        self.accounts = Accounts(options, {}, self.outbox)
+        self.accounts = Accounts(options, {}, dict(runs), self.outbox)
         self.outbox.withhold = self.accounts.withhold
 
     def report(self, token, *alerts, **fields):
@@ -91,7 +93,7 @@ def test_a_successor_posts_only_what_the_lost_reporter_has_not_delivered(was_del
     arbiter.report("writer", delivered=(FAILURE.key,) * was_delivered)
     arbiter.wait(6, "other")
     assert bool(arbiter.report("other", FAILURE).granted) is not was_delivered
-    assert arbiter.posts() == ["worker_failed"]
+    assert arbiter.posts() == ["replica_failed"]
 
 
 @pytest.mark.parametrize("owner", ["", "writer"])
@@ -118,6 +120,17 @@ def test_the_lighthouse_posts_a_failure_itself_only_if_no_launcher_survives(surv
     arbiter.wait(20, *survivors)
     arbiter.wait(20)
     assert arbiter.posts() == posts
+
+
+def test_the_lighthouse_names_a_lost_spare_and_a_lost_node_once_each():
+    arbiter = Arbiter(runs={"job": SimpleNamespace(round=SimpleNamespace(nodes=[SimpleNamespace(name="a")]))})
+    arbiter.wait(1, "writer")
+    for node in ("spare", "a"):
+        arbiter.outbox.alert("replica_failed", "lost", "job", node, 5)
+    arbiter.report("writer", FAILURE)
+    arbiter.wait(20, "writer")
+    assert arbiter.posts() == ["replica_failed"] * 2
+    assert [each.event["replica_id"] for each in arbiter.outbox.effects if each.event] == ["spare", "a"]
 
 
 def settings(*options, **environment):

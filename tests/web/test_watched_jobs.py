@@ -74,7 +74,7 @@ def test_browser_metrics_and_webhook_follow_one_node_through_a_kill(job, hook, b
         get(port, Via="1.1 proxy")
     rejected.value.close()
     finish(job, node)
-    assert hook.events() == ["worker_failed", "job_finished"]
+    assert hook.events() == ["replica_failed", "job_finished"]
     assert (hook.posts[0]["hosts"], hook.posts[1]["step"]) == ([host], LAST_STEP)
 
 
@@ -95,7 +95,7 @@ def test_a_separate_lighthouse_counts_and_posts_a_failure_once(job, hook, replic
     kill_worker(job, port)
     finish(job, *nodes)
     job.until(lambda: "job_finished" in hook.events() and metric(port, "outcome", outcome="finished"))
-    assert hook.events() == ["replica_failed" if replicas else "worker_failed", "job_finished"]
+    assert hook.events() == ["replica_failed", "job_finished"]
     assert metric(port, "failures_total") == 1
     assert "no dashboard" not in job.logs()
 
@@ -142,7 +142,7 @@ def test_a_takeover_repeats_no_post_and_moves_the_dashboard(job, hook, replicas)
     wait_for_steps(job, port)
     assert metric(port, "failures_total") == 2
     finish(job, second, third)
-    assert hook.events() == ["replica_failed" if replicas else "worker_failed"] * 2 + ["job_finished"]
+    assert hook.events() == ["replica_failed"] * 2 + ["job_finished"]
 
 
 @pytest.mark.chaos

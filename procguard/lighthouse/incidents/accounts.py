@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 
 from procguard.lighthouse.events import LighthouseOptions, Log, Outbox
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.lighthouse.members import Job
+from procguard.lighthouse.rendezvous.run import Run
 from procguard.wire.account_messages import (
     END,
     KEYS_MAX,
@@ -69,8 +71,10 @@ class _JobAccount:
 
 
 class Accounts:
-    def __init__(self, options: LighthouseOptions, jobs: dict[str, Job], outbox: Outbox) -> None:
-        self._options, self._jobs, self._outbox = options, jobs, outbox
+    def __init__(
+        self, options: LighthouseOptions, jobs: dict[str, Job], runs: Mapping[str, Run], outbox: Outbox
+    ) -> None:
+        self._options, self._jobs, self._runs, self._outbox = options, jobs, runs, outbox
         self._accounts: dict[str, _JobAccount] = {}
 
     def report(self, job_id: str, token: str, report: AccountReport, now: float) -> AccountReceipt:
@@ -113,7 +117,13 @@ class Accounts:
         job = self._accounts.get(alert.job_id)
         if job is None or not job.launchers or not alert.event or alert.event["event"] != "replica_failed":
             return False
-        job.withheld.append((job.heard_at, Log(logging.DEBUG, alert.text, alert.job_id, event=alert.event)))
+        if (run := self._runs.get(alert.job_id)) is not None:
+            training = [node.name for node in run.round.nodes] if run.round else []
+            if alert.replica_id not in training:  # the loss of a spare is not an incident of the job
+                return False
+        job.withheld.append(
+            (job.heard_at, Log(logging.DEBUG, alert.text, alert.job_id, alert.replica_id, alert.event))
+        )
         return True
 
     def expire(self, now: float) -> None:
@@ -142,8 +152,9 @@ class Accounts:
             if alert.key in job.delivered or (poster != token and poster in job.launchers):
                 return False
             job.posters[alert.key] = token
-            if alert.event.endswith("_failed") and not poster:
-                del job.withheld[:1]
+            if alert.event == "replica_failed" and job.withheld and not poster:
+                _, own = job.withheld.pop(0)
+                alert = alert._replace(replica_id=alert.replica_id or own.replica_id)
         is_shared = bool(report.webhook) and report.webhook == self._options.webhook
         is_covered = self._has_own_alert(alert, report)
         # An embedded lighthouse exits with its job, and its log is not shown, so its launcher posts instead.

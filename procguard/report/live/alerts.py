@@ -11,7 +11,7 @@ from procguard.wire.messages import clipped
 SETTLE_S = 3.0
 """How long an incident waits for its diagnosis, which can change its kind, cause and hosts."""
 _EVENTS = {
-    "failure": ("worker_failed", "replica_failed"),
+    "failure": ("replica_failed", "replica_failed"),
     "departure": ("node_left", "replica_left"),
     "exclusion": ("node_left", "replica_excluded"),
     "divergence": ("replica_diverged", "replica_diverged"),
