@@ -147,6 +147,16 @@ def test_drain_saves_the_last_step_of_one_world(job, tmp_path):
         node.expect("Stopped at step")
 
 
+def test_drain_of_the_whole_job_accepts_only_a_replica_of_that_job(job, tmp_path):
+    script = REPLICA.replace("while True:", "while not manager.should_stop():")
+    nodes = [job.launch(script, *options(), arguments=ARGUMENTS) for _ in range(2)]
+    await_steps(tmp_path, 2)
+    command = "drain", f"--checkpoint-dir={tmp_path / 'shared'}", "--whole-job"
+    assert "'7' would have no effect" in procguard(*command, "7").stderr
+    result = procguard(*command, "1")
+    assert (result.returncode, job.wait(nodes)) == (0, [143, 143]), result.stderr + job.logs()
+
+
 def test_drain_outlasts_a_takeover_and_the_crash_of_a_drained_replica(job, tmp_path):
     crash = "if os.path.exists('crashed'): break\n        Path('crashed').touch(); os._exit(1)"
     script = REPLICA.replace("while True:", f"while True:\n    if manager.should_stop():\n        {crash}")
