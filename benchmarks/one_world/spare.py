@@ -35,7 +35,9 @@ class MultiNodeJob(TrainerJob):
 
     def start(self, host: int) -> None:
         command = self.command(f"--nnodes={RANKS}", *(C10D if self.mode == TORCHRUN else ()))
-        self.launchers.append(self.hosts.start(host, command, variables=VARIABLES))
+        # Its default is in TMPDIR, which differs between simulated nodes. A spare would then preload less.
+        variables = VARIABLES | {"TORCHINDUCTOR_CACHE_DIR": str(self.directory / "inductor")}
+        self.launchers.append(self.hosts.start(host, command, variables=variables))
 
     def launch(self) -> None:
         self.start(COORDINATOR)
