@@ -14,7 +14,7 @@ from tests.web import browser as browsers
 from tests.web.screenshots import take
 
 JOB = REPOSITORY / "build" / "example" / "procguard-run"
-WIDTH = 1200
+WIDTH, CARD_PADDING = 1200, 14
 
 
 def record_output() -> None:
@@ -33,7 +33,8 @@ def record_report() -> None:
     look = {"viewport": {"width": WIDTH, "height": 400}, "device_scale_factor": 1.5}
     with browsers.chromium() as browser, browsers.page(browser, **look) as page:
         page.goto(report.as_uri())
-        page.set_viewport_size({"width": WIDTH, "height": page.evaluate("document.body.scrollHeight")})
+        first_table = page.get_by_text("Root causes", exact=True).bounding_box()
+        page.set_viewport_size({"width": WIDTH, "height": round(first_table["y"]) - CARD_PADDING})
         take(page, "example-report")
 
 
