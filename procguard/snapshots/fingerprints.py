@@ -197,7 +197,7 @@ def _agreement(step: int, by_rank: Sequence[Comparison]) -> str:
     scope = "" if len(compared) == len(by_rank) else scope
     listed = " and ".join(filter(None, [", ".join(equal[:-1]), equal[-1]]))
     if not compared[0].is_whole_step:
-        return f"No complete step was repeated. The job matches the first attempt{scope} in its {listed}."
+        return f"The start of step {step} matches the first attempt{scope} in its {listed}."
     if UPDATE in equal and not unproven:
         return f"The repeated step matches the first attempt{scope}."
     text = f"The repeated step matches the first attempt{scope} in its {listed}."

@@ -30,6 +30,7 @@ LEVEL_0_MAXIMUM = {
 }
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
 ONLY_IN_LATER_FIELDS = {
+    "AccountState": 7,
     "CancelKind": 6,
     "CheckDecision": 2,
     "EventCause": 5,
@@ -40,6 +41,7 @@ ONLY_IN_LATER_FIELDS = {
     "JobOutcome": 3,
     "LeaveReason": 4,
     "Presence": 3,
+    "Standing": 2,
 }
 """Enums that release 25e89d7 never decodes, because it skips the fields and messages that contain them."""
 

@@ -98,7 +98,7 @@ def _incident(each: Incident) -> AccountIncident:
         _shown(_describe(each)),
         each.back_s,
         each.steps_lost,
-        each.lost_s,
+        each.share_s,
     )
 
 
