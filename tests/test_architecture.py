@@ -41,6 +41,7 @@ PURE = {
     "report.history",
     "report.journal",
     "report.record",
+    "report.stand_in",
     "report.totals",
     "snapshots.fingerprints",
     "report.live.account",

@@ -114,7 +114,9 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
     record.outcome, record.updated_at = outcome, at
     if (pause := record.pause) is not None:
         is_down = any(each.key in pause.keys and each.kind != "departure" for each in record.incidents)
-        _settle(record, pause, 0.0, at if is_down and outcome != "finished" else pause.marked_at)
+        # Replicas finish without the one that has failed, whereas one world has to restart first.
+        has_waited = is_down and (outcome != "finished" or bool(record.attempt))
+        _settle(record, pause, 0.0, at if has_waited else pause.marked_at)
     for name in list(record.members):
         _remove(record, name, at)
     return record
@@ -378,6 +380,9 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
             _update(record, lambda each: each is stall, lambda each: replace(each, is_superseded=True))
     elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
         began_at = record.pause.marked_at  # no lighthouse was there to notice
+    elif member is None and not name and event.cause is EventCause.UNSEEN and record.pause is not None:
+        # Only the next round reveals this loss. The node was last known to be alive when the attempt ended.
+        began_at = next((each.at for each in record.incidents if each.ends(record.attempt)), began_at)
     began_at = min(at, max(began_at, record.accounted_at or record.began_at))
     # Once the next commit was overdue, the job was no longer computing but waiting for the detection.
     due_at = record.accounted_at + record.step_s if record.accounted_at and record.timed_steps else at

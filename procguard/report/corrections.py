@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from procguard.report.accounting import count_failure, retract_failure, roll_back
+from procguard.report.accounting import LOST_UNSEEN, count_failure, retract_failure, roll_back
 from procguard.report.history import add_point
 from procguard.report.record import INCIDENTS_MAX, Incident, LaunchRecord, NodeEvent, Pause
 from procguard.wire.feed_messages import EventCause
@@ -53,6 +53,25 @@ def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
     record.incidents.insert(position, failure)
     del record.incidents[:-INCIDENTS_MAX]
     count_failure(record, failure.hosts)
+
+
+def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: int) -> None:
+    """Count the loss of the lighthouse's node after the last step, which no further quorum reveals.
+
+    ``server`` runs the lighthouse now. Call this once, for a job with replicas that has finished.
+    """
+    # If a replica has finished or left, its node may have handed the lighthouse over.
+    if not (server and record.server) or server == record.server or len(record.members) < record.replicas:
+        return
+    host, at, key = record.server[1], record.accounted_at or record.began_at, f"{record.feeds[-1]}/server"
+    names = [name for name, member in record.members.items() if host in member.hosts]
+    if names and all(each.key != key for each in record.incidents):
+        loss = Incident(key, "failure", at, max(step, record.step), names[0], (host,), LOST_UNSEEN)
+        remaining = len(record.members) - 1
+        record.incidents.append(
+            replace(loss, remaining=remaining, replicas=record.replicas, cause_kind=EventCause.UNSEEN)
+        )
+        count_failure(record, loss.hosts)
 
 
 def add_straggling(record: LaunchRecord, seconds: float) -> None:

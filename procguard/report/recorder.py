@@ -30,6 +30,7 @@ from procguard.report.journal import Journal, described
 from procguard.report.node_events import EventReader, write_event
 from procguard.report.page import render_page
 from procguard.report.record import DELIVERED_MAX, Incident, LaunchRecord, NodeEvent, Outcome, goodput
+from procguard.report.stand_in import StandIn, is_interrupted, is_same_attempt
 from procguard.report.totals import build_report
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -88,12 +89,14 @@ class Recorder:
         self._delivered: list[str] = []
         self._closed: LaunchRecord | None = None
         self._is_writing = False
+        self._stand_in = StandIn(2 * WRITE_S)
         self._node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
         self._event_reader = EventReader()
         self._sharing: threading.Thread | None = None
         self._reached_step = 0
         self._saved_step: int | None = None
         self._is_external = False
+        self._server: tuple[str, str] | None = None
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
@@ -268,6 +271,8 @@ class Recorder:
             self._add_node_events(self._journal.record, is_final=False)
             record = deepcopy(self._journal.record)
             if self._stop_writing.is_set():
+                if self._outcome == "finished":
+                    corrections.add_lost_server(record, self._server, self._reached_step)
                 self._add_node_events(record, is_final=True)
                 corrections.set_final_step(record, self._reached_step, self._saved_step, self._now())
             record.previous_step = self._previous_step
@@ -376,6 +381,7 @@ class Recorder:
         if answer is not None:
             with self._lock:
                 self._journal.receive(answer, self._began_at + answer.uptime_s)
+                self._server = answer.server or self._server
                 for key in answer.noted:
                     self._notes.pop(key, None)
 
@@ -437,12 +443,11 @@ class Recorder:
             writes = self._find_launch(storage) != "finished"
         elif not self._name:
             self._find_launch(storage)
+        is_standing_in = not writes
+        if not self._follower:
+            writes = self._is_still_writer(storage) if writes else self._stands_in(storage)
         if not self._name:
             return writes
-        if writes and not self._follower and time.monotonic() - self._written_at > 2 * WRITE_S:
-            # While this node was frozen, another writer may have recorded the end of the launch.
-            stored = store.read_launch(storage, self._name)
-            writes = stored is None or stored.outcome is None or stored.serial <= self._serial
         if writes or self._journal.record.pause is not None:
             self._read_node_events(storage, prunes=writes)
         page = store.page_name(storage) if is_last else ""
@@ -450,6 +455,7 @@ class Recorder:
             record = self.current()
             record.serial, record.outcome = self._serial + 1, self._outcome
             store.write_launch(storage, self._name, record)
+            self._stand_in.wrote(record if is_standing_in else None)
             self._serial, self._written_at = self._serial + 1, time.monotonic()
             if self._serial == 1:
                 store.prune(storage)
@@ -466,6 +472,42 @@ class Recorder:
         if is_last and not writes and self._awaits_writer:
             self._final = self._await_final_record(storage)
         return writes
+
+    def _is_still_writer(self, storage: Storage) -> bool:
+        """While this node was frozen, another one may have continued the record, or recorded its end."""
+        was_frozen = self._name and time.monotonic() - self._written_at > 2 * WRITE_S
+        stored = store.read_launch(storage, self._name) if was_frozen else None
+        if stored is None or stored.serial <= self._serial:
+            return True
+        if stored.outcome is None:
+            self._serial = stored.serial  # otherwise that copy would hide the next one
+        return stored.outcome is None
+
+    def _stands_in(self, storage: Storage) -> bool:
+        """Follow the stored record during an interruption, and return whether to continue it."""
+        if not (self._is_writing or is_interrupted(self._journal.record, self._now())):
+            return False
+        names = store.launch_names(storage)
+        stored = store.read_launch(storage, names[-1]) if names else None
+        if stored is None or not is_same_attempt(self._journal.record, stored):
+            return False
+        writes = self._stand_in.should_write(stored, time.monotonic())
+        with self._lock:
+            if writes and not self._is_writing:
+                self._journal.merge(stored)
+            if writes:
+                self._name, self._serial = names[-1], stored.serial
+                self._adopt(stored)
+            else:
+                self._journal.record.facts = stored.facts
+                self._add_delivered(stored.delivered)
+        return writes
+
+    def _adopt(self, stored: LaunchRecord) -> None:
+        """Take what only the previous writer knew. Call this with the lock held."""
+        own = self._journal.record
+        own.facts, own.warnings, own.launched_at = stored.facts, stored.warnings, stored.launched_at
+        self._add_delivered(stored.delivered)
 
     def _await_final_record(self, storage: Storage) -> LaunchRecord | None:
         deadline = time.monotonic() + WRITER_WAIT_S
@@ -488,9 +530,7 @@ class Recorder:
         with self._lock:
             is_own = self._journal.merge(stored)
             if is_own:
-                own = self._journal.record
-                own.facts, own.warnings, own.launched_at = stored.facts, stored.warnings, stored.launched_at
-                self._add_delivered(stored.delivered)
+                self._adopt(stored)
             has_trained = self._journal.record.first_commit_at is not None
         previous: LaunchRecord | None = stored
         if is_own or stored.updated_at >= self._began_at:  # the writer's node may have started sooner

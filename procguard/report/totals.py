@@ -137,6 +137,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
             steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
         keys = last_keys.get(before.began_at, set())
         _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
+    if trained:
+        steps_lost += _charge_unsaved_steps(trained[-1])
     incidents = [one for each in records for one in each.all_incidents if _is_listed(one, each)]
     del incidents[:-INCIDENTS_MAX]
     failures = sum(each.failures for each in records)
@@ -195,6 +197,16 @@ def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
         # A launch that never trained has left the job where it was.
         first, step = (step, each.step or step) if each.first_step is None else (each.first_step, each.step)
         yield Launch(each.began_at, each.updated_at, each.outcome, first, step, each.history)
+
+
+def _charge_unsaved_steps(last: LaunchRecord) -> int:
+    """Count the steps beyond a failed job's checkpoint. Their time is lost once a relaunch repeats them."""
+    if last.outcome != "failed" or last.facts.checkpoint is None:
+        return 0
+    steps = last.facts.steps_at_risk(last.step)
+    if last.incidents and (ending := last.incidents[-1]).back_s is None:
+        last.incidents[-1] = replace(ending, steps_lost=ending.steps_lost + steps)
+    return steps
 
 
 def _charge_relaunch(

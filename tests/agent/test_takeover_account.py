@@ -85,4 +85,4 @@ def test_the_final_step_survives_the_loss_of_the_lighthouse_during_the_final_sav
     until(lambda: len(list(job.directory.glob("saving-*"))) == 2, "both nodes save")
     send_to_all(host.launcher.family(), signal.SIGKILL)
     job.write("saved", "")
-    assert figures(peer, *([] if has_replicas else [start()]))[0] == 138
+    assert figures(peer, *([] if has_replicas else [start()])) == (138, 1)

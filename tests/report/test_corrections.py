@@ -7,8 +7,10 @@ from itertools import pairwise
 import pytest
 
 from procguard.report import corrections, history
+from procguard.report.facts import Facts, Saved
 from procguard.report.journal import Journal, described
-from procguard.report.record import NodeEvent
+from procguard.report.record import LaunchRecord, NodeEvent
+from procguard.report.stand_in import StandIn
 from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventCause, EventKind
 from tests.report.test_accounting import attempt, lost
@@ -93,3 +95,39 @@ def test_the_history_of_a_month_is_bounded_and_keeps_each_small_rollback():
             history.add_point(points, at, step := step - 2)
     assert len(points) <= history.POINTS_MAX and (points[0], points[-1]) == ((0, 500), (at, step))
     assert [a[1] - b[1] for a, b in pairwise(points) if b[1] < a[1]] == [2] * 30
+
+
+def crashed():
+    journal = trained()
+    journal.add(described(EventKind.FAILURE, "", ["a"], "killed"), 121)
+    return journal
+
+
+def test_a_restart_after_the_last_step_costs_its_time():
+    (journal := crashed()).started(1, "abc", 125)
+    journal.record.outcome, journal.record.updated_at = "finished", 138
+    assert lost(build_report("", [journal.record])) == {"restart": 17}
+
+
+def test_a_loss_during_a_restart_is_not_dated_at_its_detection():
+    (journal := crashed()).add(B_IS_LOST, 136)
+    assert [each.at for each in journal.record.incidents] == [121, 121]
+
+
+def test_the_steps_beyond_the_checkpoint_of_a_failed_job_are_lost_once():
+    record = crashed().record
+    record.outcome, record.facts = "failed", Facts(checkpoint=Saved(19, 122))
+    for launches in [record], [record, attempt(Journal("2"), 0, [20], 200).record]:
+        report = build_report("", launches)
+        assert report.steps_lost == report.incidents[0].steps_lost == 2
+
+
+def test_of_two_stand_ins_the_last_to_write_continues():
+    nodes, stored = [StandIn(6), StandIn(6)], LaunchRecord(updated_at=1)
+    for now, expected in (100, False), (105, False), (106, True):
+        assert [each.should_write(stored, now) for each in nodes] == [expected] * 2
+    for at, each in enumerate(nodes, 106):
+        each.wrote(stored := LaunchRecord(updated_at=at))
+    assert [each.should_write(stored, 109) for each in nodes] == [False, True]
+    stored.outcome = "stopped"
+    assert not nodes[0].should_write(stored, 999)

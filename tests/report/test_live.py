@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from procguard.config.lighthouse import load_lighthouse_config
 from procguard.errors import ConfigError, UsageError
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.incidents.accounts import Accounts
+from procguard.report.live import publisher
 from procguard.report.live.alerts import SETTLE_S, Alerts
 from procguard.wire.account_messages import END, AccountReport, AccountState, Alert, Standing
 from tests.lighthouse.scenario import SETTINGS
@@ -164,3 +166,54 @@ def test_no_error_shows_an_invalid_webhook_url(caplog):
     assert not settings(PROCGUARD_LIGHTHOUSE_WEBHOOK_URL=url).webhook_url
     assert "Ignoring PROCGUARD_LIGHTHOUSE_WEBHOOK_URL" in caplog.text
     assert "T0P" not in f"{launcher.value}{lighthouse.value}{caplog.text}"
+
+
+@pytest.fixture
+def posting(monkeypatch):
+    """A reporter whose job has just failed, and whose lighthouse and webhook can be unreachable."""
+    world, arbiter = World(), Arbiter()
+    node = SimpleNamespace(world=world, posts=[], has_lighthouse=True, has_webhook=True)
+
+    def send(event, on_done):
+        node.posts += [event["event"]] * node.has_webhook
+        on_done(node.has_webhook)
+
+    def request(message, *_):
+        if node.has_lighthouse:
+            return Mock(receipt=arbiter.accounts.report("job", "writer", message.account, world.now))
+        return None
+
+    def wait(seconds):
+        for _ in range(seconds):
+            world.now += 1
+            reporter._publish(None)
+
+    monkeypatch.setattr(publisher, "time", Mock(monotonic=lambda: world.now))
+    monkeypatch.setattr(publisher, "start_thread", Mock())
+    monkeypatch.setattr(publisher, "Webhook", lambda url: Mock(send=send))
+    monkeypatch.setattr(publisher, "Observer", lambda *_: Mock(request=request))
+    console = Mock(idle_s=0.0, is_stopped=False, lighthouse=Mock(is_separate=False))
+    reporter = publisher.Publisher(settings("--webhook-url=http://127.0.0.1/"), console)
+    reporter._recorder, node.wait = Mock(current=lambda: world.journal.record), wait
+    world.train(1, 30)
+    wait(1)
+    world.fail()
+    return node
+
+
+def test_a_node_that_cannot_reach_the_lighthouse_posts_one_stall(posting):
+    posting.has_lighthouse = False
+    posting.wait(20)
+    assert not posting.posts
+    posting.wait(40)
+    assert posting.posts == ["job_stalled"]
+
+
+def test_a_post_that_was_lost_in_an_outage_arrives_once_afterward(posting):
+    posting.has_webhook = False
+    posting.wait(45)
+    posting.has_webhook = True
+    posting.world.restart()
+    posting.world.train(31, 32)
+    posting.wait(10)
+    assert posting.posts == ["replica_failed"]

@@ -251,3 +251,22 @@ def test_a_crash_and_a_warning_reach_the_last_line_of_every_stopped_node(tmp_pat
     summary = writer.finish("stopped")
     assert (summary.step, summary.failures, len(summary.warnings)) == (138, 1, 1)
     assert other.finish("stopped", awaits_writer=True) == summary
+
+
+def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(recorders, "POLL_S", 0.02)
+    monkeypatch.setattr(recorders, "WRITE_S", 0.2)
+    writer, survivor = (Recorder(lambda: str(tmp_path), partial(bool, writes)) for writes in (True, False))
+    writer.set_facts(checkpoints_written=3)
+    for each in writer, survivor:
+        each.started(0, "abc")
+        each.stepped(15)
+    writer.close()
+    survivor.stepped(24)
+    survivor.ended(described(EventKind.FAILURE, "", ["a"], "lost"))
+    until(lambda: survivor.is_writer, "the survivor writes")
+    survivor.finish("stopped")
+    (name,) = store.launch_names(storage := storage_at(tmp_path))
+    stored = store.read_launch(storage, name)
+    assert (stored.outcome, stored.step, stored.host_failures) == ("stopped", 24, {"a": 1})
+    assert stored.facts.checkpoints_written == 3 and (tmp_path / "report.html").exists()

@@ -38,6 +38,8 @@ class EventReporter:
         self._is_interrupted = False
         self._exit_summary = ""
         """The diagnosis that would add nothing to the last failure's exit status."""
+        self._members: dict[str, str] = {}
+        """The host of each node of the attempt, by node name."""
         self._unreported: dict[str, str] = {}
         """The host of each node of the attempt that no event has named, by node name."""
         self._failure: Interrupted | None = None
@@ -79,7 +81,7 @@ class EventReporter:
         if not self._state.was_spare:  # a spare has missed the attempts in between
             self._report_absences(round_)
         self._show_witnessed()
-        self._is_interrupted, self._unreported = False, self._hosts()
+        self._is_interrupted, self._members, self._unreported = False, self._hosts(), self._hosts()
         self._failure = self._cancellation = None
         hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
@@ -115,6 +117,10 @@ class EventReporter:
         """Report that another node has ended the attempt."""
         if event.shared_cause:  # the node that saw it first is no culprit
             self._interrupt(Interrupted(event.shared_cause, None, []))
+            return
+        if event.is_cold_retry:
+            hosts = [self._state.hostname] if self._witnessed else []
+            self._interrupt(Interrupted(event.why, None, hosts, is_failure=bool(hosts), is_cold_retry=True))
             return
         host, kind = self._hosts().get(event.node), event.kind
         if host and kind is CancelKind.NODE_LOST and self._has_departed(host):
@@ -232,12 +238,31 @@ class EventReporter:
 
     def _report_absences(self, round_: Round) -> None:
         remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
+        if host := self._isolated_host(round_, remaining):
+            self._report_isolation(host)
+            return
         if round_.nodes[round_.group_rank].name not in remaining:  # this node is the one that was missing
             return
         absences = dict(round_.absences)
         for name in sorted(self._unreported.keys() - remaining):
             if not absences.get(name, self._failure is None):
                 self._report_loss(name, f"{name} was lost: it did not rejoin the job")
+
+    def _isolated_host(self, round_: Round, remaining: set[str]) -> str:
+        """A lighthouse whose own node loses its network evicts all other nodes, which later reconnect."""
+        contact, members = self._console.lighthouse, self._members
+        stayed, evicted = members.keys() & remaining, members.keys() - remaining
+        if contact is None or contact.is_separate or len(stayed) != 1 or len(evicted) <= 1:
+            return ""
+        # A spare can take the place of a node that reconnects a moment later.
+        back, has_left = evicted & {*round_.new_nodes}, any(left for _, left in round_.absences)
+        return members[stayed.pop()] if back and back <= {*round_.reconnected} and not has_left else ""
+
+    def _report_isolation(self, host: str) -> None:
+        failure, text = self._failure, f"{host} was cut off from all other nodes"
+        is_cause = bool(failure and (failure.is_node_lost or self._has_lost_node or not self._has_cause))
+        self._console.add(Lost(text, failure.step if failure else None, host, is_cause))
+        self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
 
     def _interrupt(self, event: Interrupted) -> None:
         if not self._is_interrupted:

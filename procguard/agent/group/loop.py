@@ -357,9 +357,12 @@ class GroupLoop:
         self._state.record_exit(worker.local_rank, exit_, event.at)
         status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
         self._events.status(status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text)
-        self._step(machine.WorkerExited(worker.local_rank, exit_))
-        if not (self._runner.has_killed or self._machine.observed.is_on_trial):
+        # A warm start can make a worker crash, which is not the host's failure. SIGKILL comes from outside.
+        if not self._runner.has_killed and (
+            exit_.signal == "SIGKILL" or not self._machine.observed.is_on_trial
+        ):
             self._monitor.reporter.exited(worker.global_rank, exit_)
+        self._step(machine.WorkerExited(worker.local_rank, exit_))
         self._write_record()
 
     def _observe(self) -> None:

@@ -171,6 +171,7 @@ class RoundCanceled:
     kind: CancelKind = CancelKind.OTHER
     node: str = ""
     shared_cause: str = ""
+    is_cold_retry: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -543,7 +544,7 @@ class GroupMachine:
         self.phase, self._may_restart = Phase.STOPPING, None
         text = f"the warm restart failed ({why}), so restarts are cold from now on"
         yield RetryCold()
-        yield ShowCancellation(RoundCanceled(text))
+        yield ShowCancellation(RoundCanceled(text, is_cold_retry=True))
         yield StopWorkers(text)
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:

@@ -46,6 +46,8 @@ class Round(NamedTuple):
     """The nodes that were not in the previous round to its end, even if one with their name was."""
     senior_rank: int = 0
     """The group rank of the node that has trained for the most consecutive rounds."""
+    reconnected: tuple[str, ...] = ()
+    """The new nodes that were evicted while they trained, although their launchers kept running."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""

@@ -52,6 +52,7 @@ class Interrupted(NamedTuple):
     undetected_s: float = 0.0
     was_terminated: bool = False
     is_node_lost: bool = False
+    is_cold_retry: bool = False
 
 
 class Lost(NamedTuple):

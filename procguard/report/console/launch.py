@@ -183,7 +183,7 @@ def _record(recorder: Recorder, event: GroupEvent | None) -> None:
             recorder.started(event.attempt, event.hosts, was_spare=event.was_spare, tag=event.tag)
         case Stepped():
             recorder.stepped(event.step, event.idle_s, event.first_step)
-        case Interrupted() if event.is_failure or event.hosts:
+        case Interrupted() if event.is_failure or event.hosts or event.is_cold_retry:
             kind = EventKind.FAILURE if event.is_failure else EventKind.DEPARTURE
             cause = EventCause.RANK_TERMINATED if event.was_terminated else EventCause.OTHER
             cause = EventCause.UNSEEN if event.is_node_lost else cause

@@ -41,10 +41,20 @@ class Alerts:
         ]
         if account.state is AccountState.STALLED and not account.has_replicas:
             # The record of such a job lists a stall only once it is over, under the same key.
-            key = f"{attempt}/stall-{account.step}"
-            incidents.append(AccountIncident(key, "stall", account.at, account.step, "", (), account.reason))
+            incidents.append(_stall(account, attempt, account.reason))
         alerts = [_incident_alert(account, each) for each in incidents]
         return [*alerts, _end_alert(account)] if account.has_ended else alerts
+
+
+def unreachable_alert(account: Account, attempt: str, host: str) -> Alert:
+    """Blame no host: a node cannot tell on which side the network has failed."""
+    return _incident_alert(
+        account, _stall(account, attempt, f"no progress, and {host} cannot reach the lighthouse")
+    )
+
+
+def _stall(account: Account, attempt: str, text: str) -> AccountIncident:
+    return AccountIncident(f"{attempt}/stall-{account.step}", "stall", account.at, account.step, "", (), text)
 
 
 def _incident_alert(account: Account, incident: AccountIncident) -> Alert:

@@ -7,6 +7,7 @@ the launcher that writes the record posts the alerts.
 from __future__ import annotations
 
 import logging
+import socket
 import threading
 import time
 from functools import partial
@@ -19,7 +20,7 @@ from procguard.errors import ConfigError
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
-from procguard.report.live.alerts import Alerts
+from procguard.report.live.alerts import Alerts, unreachable_alert
 from procguard.report.live.settings import Monitoring
 from procguard.report.record import LaunchRecord, Outcome
 from procguard.report.recorder import Recorder
@@ -49,6 +50,8 @@ OTHERS_LEAVE_S = 1.5
 """How long a stopped reporter waits to learn whether the other nodes were stopped as well."""
 END_WAIT_S = WRITER_SILENT_S + 2.0
 """How long the other nodes wait for the reporter to post the end, in case it was lost just before."""
+REPORTER_CUT_OFF_S, DEPUTY_CUT_OFF_S = 25.0, 35.0
+"""After this long without a lighthouse, which exceeds a takeover, a stall is posted without a grant."""
 FLUSH_S = 7.0
 PORT_WAIT_S = 2.0
 
@@ -74,7 +77,11 @@ class Publisher:
         self._alerts = Alerts()
         self._posted: dict[str, None] = {}
         self._delivered: dict[str, None] = {}
-        self._deliveries: SimpleQueue[str] = SimpleQueue()
+        self._deliveries: SimpleQueue[tuple[str, bool]] = SimpleQueue()
+        self._during_outage: set[str] = set()
+        """The alerts posted while the job was down, perhaps because this node had lost its network."""
+        self._postponed: set[str] = set()
+        """Those of them that did not arrive. They are posted again once the job trains or ends."""
         self._dashboard: Dashboard | None = None
         if settings.http_port:
             from procguard.report.live import dashboard  # loads the lighthouse's configuration libraries
@@ -135,6 +142,14 @@ class Publisher:
     def _is_writer(self) -> bool:
         return self._settings.is_alone or (self._recorder is not None and self._recorder.is_writer)
 
+    @property
+    def _is_cut_off(self) -> bool:
+        """Whether this node speaks for the nodes that cannot reach the lighthouse."""
+        receipt, silent_s = self._receipt, time.monotonic() - self._answered_at
+        if receipt is None or not (receipt.is_reporter or receipt.is_deputy):
+            return False
+        return silent_s > (REPORTER_CUT_OFF_S if receipt.is_reporter else DEPUTY_CUT_OFF_S)
+
     def _publish(self, outcome: Outcome | None, *, posts_unasked: bool = False) -> AccountReceipt | None:
         """Publish the account once. Return the lighthouse's receipt, if it has sent one."""
         record = self._record(outcome)
@@ -145,6 +160,9 @@ class Publisher:
             has_replicas=self._settings.has_replicas,
             expects_steps=self._settings.expects_steps,
         )
+        is_down = account.state in (AccountState.STALLED, AccountState.RESTARTING)
+        while self._postponed and not is_down:
+            self._posted.pop(self._postponed.pop(), None)
         is_leaving = self._console.is_stopped or self._finished.is_set()
         alerts = [
             each
@@ -156,11 +174,15 @@ class Publisher:
             standing = Standing.WRITER if self._is_writer else Standing(bool(record.feeds))
             receipt = self._report(standing, account, alerts, is_leaving)
         if receipt is not None:
-            self._post([each for each in alerts if each.key in receipt.granted])
+            self._post([each for each in alerts if each.key in receipt.granted], is_down=is_down)
             self._delivered |= dict.fromkeys(receipt.delivered)
             account = receipt.account or account
         elif posts_unasked or (self._is_writer and not self._has_arbiter):
-            self._post(alerts)
+            self._post(alerts, is_down=is_down)
+        elif is_down and self._is_cut_off and not (is_leaving or account.has_replicas):
+            alert = unreachable_alert(account, record.attempt, socket.gethostname())
+            if alert.key not in self._delivered and alert.key not in self._posted:
+                self._post([alert], is_down=is_down)
         if self._dashboard is not None and (self._recorder or not self._settings.has_replicas):
             self._dashboard.show(account, self._contact)
         return receipt
@@ -168,7 +190,13 @@ class Publisher:
     def _record(self, outcome: Outcome | None) -> LaunchRecord:
         recorder = self._recorder
         while not self._deliveries.empty():
-            self._delivered[key := self._deliveries.get()] = None
+            key, was_accepted = self._deliveries.get()
+            may_repeat = key in self._during_outage
+            self._during_outage.discard(key)
+            if may_repeat and not was_accepted:
+                self._postponed.add(key)
+                continue
+            self._delivered[key] = None
             if recorder is not None and self._console.recorder is recorder:  # it has not finished
                 recorder.mark_delivered(key)
         record = recorder.current() if recorder else LaunchRecord(updated_at=time.time())
@@ -182,16 +210,21 @@ class Publisher:
             return contact.job_id
         return self._settings.name
 
-    def _post(self, alerts: list[Alert]) -> None:
+    def _post(self, alerts: list[Alert], *, is_down: bool) -> None:
         # An older lighthouse cannot tell whether it has the same webhook.
         is_theirs = self._is_lighthouse_old and self._settings.is_webhook_inherited
         for alert in alerts:
             self._posted[alert.key] = None
-            on_done = partial(self._deliveries.put, alert.key)
+            if is_down:
+                self._during_outage.add(alert.key)
+            on_done = partial(self._on_posted, alert.key)
             if self._webhook is None or is_theirs:
-                on_done()
+                on_done(True)
             else:
                 self._webhook.send({**alert._asdict(), "time": time.time()}, on_done)
+
+    def _on_posted(self, key: str, was_accepted: bool) -> None:
+        self._deliveries.put((key, was_accepted))
 
     def _conclude(self) -> None:
         """Have the end posted once. A node that was stopped ends the job only if all others leave too."""

@@ -54,8 +54,8 @@ class Webhook:
         self.dropped = 0
         """The number of events dropped because the queue was full."""
 
-    def send(self, event: Mapping[str, Any], on_done: Callable[[], None] | None = None) -> None:
-        """Queue an event for delivery. ``on_done`` is called on another thread after the last attempt.
+    def send(self, event: Mapping[str, Any], on_done: Callable[[bool], None] | None = None) -> None:
+        """Queue an event for delivery. ``on_done`` learns on another thread whether it was accepted.
 
         The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
         """
@@ -63,9 +63,7 @@ class Webhook:
             # Slack reads <...> as a mention or a link even if formatting is off.
             event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}
         if self._slots.acquire(blocking=False):
-            self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode()))
-            if on_done is not None:
-                self._thread.call(on_done)
+            self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode(), on_done))
             return
         self.dropped += 1
         if self.dropped % PENDING_MAX == 1:
@@ -85,7 +83,7 @@ class Webhook:
         self._closed.set()
         self._thread.close(CLOSE_TIMEOUT_S)
 
-    def _deliver(self, body: bytes) -> None:
+    def _deliver(self, body: bytes, on_done: Callable[[bool], None] | None = None) -> None:
         try:
             problem = self._post(body)
             for delay_s in self._retry_delays_s:
@@ -94,6 +92,8 @@ class Webhook:
                 problem = self._post(body)
             if problem:
                 _log.warning("Cannot deliver an event to %s: %s. Check --webhook-url", self._host, problem)
+            if on_done is not None:
+                on_done(not problem)
         finally:
             self._slots.release()
 

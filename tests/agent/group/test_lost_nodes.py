@@ -162,3 +162,38 @@ def test_a_killed_rank_is_named_although_its_peer_has_failed_sooner(node):
 def test_the_node_that_notices_a_shared_cause_first_is_not_blamed(node):
     node.cancel(RoundCanceled("workers failed on c: NaN", CancelKind.WORKER_FAILED, "c", "NaN"))
     assert node.failures() == [("NaN",)]
+
+
+@pytest.mark.parametrize(
+    ("seen", "names", "reconnected", "isolated"),
+    [
+        (B_IS_LOST, "abc", "bc", "a"),
+        (B_IS_LOST, "abd", "b", "a"),
+        (RoundCanceled("evicted"), "abc", "ac", "b"),
+    ],
+)
+def test_a_lighthouse_that_has_evicted_all_live_nodes_was_cut_off(node, seen, names, reconnected, isolated):
+    node.console.lighthouse = Mock(is_separate=False)
+    node.cancel(seen)
+    node.start(names, new_nodes=tuple(names.replace(isolated, "")), reconnected=tuple(reconnected))
+    assert node.failures() == [(isolated, f"{isolated} was cut off from all other nodes")]
+    assert node.console.recorder.current().host_failures == {isolated: 1}
+
+
+@pytest.mark.parametrize(("is_separate", "reconnected"), [(True, ("b", "c")), (False, ())])
+def test_the_only_survivor_is_not_blamed_for_real_losses(node, is_separate, reconnected):
+    node.console.lighthouse = Mock(is_separate=is_separate)
+    node.cancel(B_IS_LOST)
+    node.start("abc", new_nodes=("b", "c"), reconnected=reconnected)
+    assert node.console.recorder.current().host_failures == {"b": 1, "c": 1}
+
+
+@pytest.mark.parametrize("kind", ["failure", "departure"])
+def test_a_failed_warm_restart_keeps_its_cause_and_counts_if_a_rank_was_killed(node, kind):
+    node.state.hostname = "a"
+    if kind == "failure":
+        node.reporter.witnessed("rank 0 (a) was killed by SIGKILL", ["a"])
+    node.reporter.canceled(RoundCanceled("the warm restart failed", is_cold_retry=True))
+    node.start("abc")
+    (incident,) = node.console.recorder.current().incidents
+    assert (incident.kind, incident.cause) == (kind, "the warm restart failed")

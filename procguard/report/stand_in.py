@@ -1,0 +1,37 @@
+"""Decides which node stores the record of a job without replicas while its writer is lost. Does no I/O.
+
+Each round appoints a writer, but without a replacement node no round forms. The stored record then serves as
+a lease: any node of the attempt continues it once it has expired, and yields if another node writes it.
+"""
+
+from __future__ import annotations
+
+from procguard.report.record import LaunchRecord
+
+
+def is_interrupted(own: LaunchRecord, now: float) -> bool:
+    """As long as steps complete, all nodes are alive, and the stored record need not be read."""
+    return own.pause is not None or now - (own.accounted_at or now) > 2 * own.step_s + 1.0
+
+
+def is_same_attempt(own: LaunchRecord, stored: LaunchRecord) -> bool:
+    return stored.attempt == own.attempt and stored.updated_at >= own.began_at
+
+
+class StandIn:
+    def __init__(self, expiry_s: float) -> None:
+        self._expiry_s = expiry_s
+        self._seen: float | None = None
+        self._written: float | None = None
+        self._changed_at = 0.0
+
+    def should_write(self, stored: LaunchRecord, now: float) -> bool:
+        """``updated_at`` only identifies a write here, because the nodes' clocks can differ."""
+        if stored.updated_at != self._seen:
+            self._seen, self._changed_at = stored.updated_at, now
+        has_expired = now - self._changed_at >= self._expiry_s
+        return stored.outcome is None and (has_expired or stored.updated_at == self._written)
+
+    def wrote(self, record: LaunchRecord | None) -> None:
+        """Pass None for a write as the appointed writer, whose role must end with its round."""
+        self._written = record.updated_at if record else None
