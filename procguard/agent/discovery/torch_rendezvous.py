@@ -159,7 +159,7 @@ class TorchRendezvous:
             self._store.add("closed", int(closed))
             self._store.set("reason", reason)
             if cause is not None:
-                self._store.set("cause", json.dumps(cause))
+                self._store.set("cause", json.dumps([cause.kind, cause.node]))
             self._store.add("canceled", 1)
 
     def _watch(self, done: threading.Event) -> None:
