@@ -88,7 +88,7 @@ class Recorder:
         self._facts: dict[str, Any] = {}
         self._delivered: list[str] = []
         self._closed: LaunchRecord | None = None
-        self._is_writing = False
+        self._is_writing = self._is_leaving = False
         self._stand_in = StandIn(2 * WRITE_S)
         self._node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
         self._event_reader = EventReader()
@@ -188,6 +188,8 @@ class Recorder:
             event = NodeEvent(kind, self._now(), safe.hosts, safe.text, own.step, own.attempt, self._began_at)
             if kind == "failure":
                 self._node_events.append(event)
+            else:
+                self._is_leaving = True
         if has_peers and own.feeds and self._directory():
             self._sharing = start_thread("procguard-report", self._share, event)
 
@@ -491,7 +493,8 @@ class Recorder:
         stored = store.read_launch(storage, names[-1]) if names else None
         if stored is None or not is_same_attempt(self._journal.record, stored):
             return False
-        writes = self._stand_in.should_write(stored, time.monotonic())
+        awaits_round = not (self._journal.record.members or self._is_leaving or self._stop_writing.is_set())
+        writes = self._stand_in.should_write(stored, time.monotonic(), awaits_round=awaits_round)
         with self._lock:
             if writes and not self._is_writing:
                 self._journal.merge(stored)

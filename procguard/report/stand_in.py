@@ -25,12 +25,14 @@ class StandIn:
         self._written: float | None = None
         self._changed_at = 0.0
 
-    def should_write(self, stored: LaunchRecord, now: float) -> bool:
-        """``updated_at`` only identifies a write here, because the nodes' clocks can differ."""
+    def should_write(self, stored: LaunchRecord, now: float, *, awaits_round: bool = False) -> bool:
+        """If this node still ``awaits_round``, a writer that was stopped has not ended the launch."""
+        # ``updated_at`` only identifies a write here, because the nodes' clocks can differ.
         if stored.updated_at != self._seen:
             self._seen, self._changed_at = stored.updated_at, now
         has_expired = now - self._changed_at >= self._expiry_s
-        return stored.outcome is None and (has_expired or stored.updated_at == self._written)
+        is_open = stored.outcome is None or (stored.outcome == "stopped" and awaits_round)
+        return is_open and (has_expired or stored.updated_at == self._written)
 
     def wrote(self, record: LaunchRecord | None) -> None:
         """Pass None for a write as the appointed writer, whose role must end with its round."""

@@ -170,7 +170,7 @@ def test_no_error_shows_an_invalid_webhook_url(caplog):
 
 @pytest.fixture
 def posting(monkeypatch):
-    """A reporter whose job has just failed, and whose lighthouse and webhook can be unreachable."""
+    """A reporter at step 30, whose lighthouse and webhook can be unreachable."""
     world, arbiter = World(), Arbiter()
     node = SimpleNamespace(world=world, posts=[], has_lighthouse=True, has_webhook=True)
 
@@ -186,6 +186,7 @@ def posting(monkeypatch):
     def wait(seconds):
         for _ in range(seconds):
             world.now += 1
+            world.journal.record.updated_at = world.now
             reporter._publish(None)
 
     monkeypatch.setattr(publisher, "time", Mock(monotonic=lambda: world.now))
@@ -197,7 +198,6 @@ def posting(monkeypatch):
     reporter._recorder, node.wait = Mock(current=lambda: world.journal.record), wait
     world.train(1, 30)
     wait(1)
-    world.fail()
     return node
 
 
@@ -210,6 +210,7 @@ def test_a_node_that_cannot_reach_the_lighthouse_posts_one_stall(posting):
 
 
 def test_a_post_that_was_lost_in_an_outage_arrives_once_afterward(posting):
+    posting.world.fail()
     posting.has_webhook = False
     posting.wait(45)
     posting.has_webhook = True

@@ -253,7 +253,8 @@ def test_a_crash_and_a_warning_reach_the_last_line_of_every_stopped_node(tmp_pat
     assert other.finish("stopped", awaits_writer=True) == summary
 
 
-def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path, monkeypatch):
+@pytest.mark.parametrize("outcome", [None, "stopped"])
+def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path, monkeypatch, outcome):
     monkeypatch.setattr(recorders, "POLL_S", 0.02)
     monkeypatch.setattr(recorders, "WRITE_S", 0.2)
     writer, survivor = (Recorder(lambda: str(tmp_path), partial(bool, writes)) for writes in (True, False))
@@ -261,7 +262,7 @@ def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path,
     for each in writer, survivor:
         each.started(0, "abc")
         each.stepped(15)
-    writer.close()
+    writer.finish(outcome)
     survivor.stepped(24)
     survivor.ended(described(EventKind.FAILURE, "", ["a"], "lost"))
     until(lambda: survivor.is_writer, "the survivor writes")

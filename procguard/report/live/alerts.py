@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from math import floor
 
+from procguard.lighthouse.health.progress import STALL_FLOOR_S
 from procguard.report.console.wording import counted, sentences
+from procguard.report.journal import STALL_STEPS
 from procguard.wire.account_messages import END, Account, AccountIncident, AccountState, Alert
 from procguard.wire.messages import clipped
 
@@ -44,6 +46,13 @@ class Alerts:
             incidents.append(_stall(account, attempt, account.reason))
         alerts = [_incident_alert(account, each) for each in incidents]
         return [*alerts, _end_alert(account)] if account.has_ended else alerts
+
+
+def lacks_steps(account: Account) -> bool:
+    """A node that cannot query its peers assumes that they make progress, so it never shows a stall."""
+    if account.committed_at is None or account.step_s is None:
+        return False
+    return account.at - account.committed_at > max(STALL_FLOOR_S, STALL_STEPS * account.step_s)
 
 
 def unreachable_alert(account: Account, attempt: str, host: str) -> Alert:

@@ -20,7 +20,7 @@ from procguard.errors import ConfigError
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
-from procguard.report.live.alerts import Alerts, unreachable_alert
+from procguard.report.live.alerts import Alerts, lacks_steps, unreachable_alert
 from procguard.report.live.settings import Monitoring
 from procguard.report.record import LaunchRecord, Outcome
 from procguard.report.recorder import Recorder
@@ -161,7 +161,7 @@ class Publisher:
             expects_steps=self._settings.expects_steps,
         )
         is_down = account.state in (AccountState.STALLED, AccountState.RESTARTING)
-        while self._postponed and not is_down:
+        while self._postponed and (account.has_ended or not (is_down or self._is_cut_off)):
             self._posted.pop(self._postponed.pop(), None)
         is_leaving = self._console.is_stopped or self._finished.is_set()
         alerts = [
@@ -179,10 +179,14 @@ class Publisher:
             account = receipt.account or account
         elif posts_unasked or (self._is_writer and not self._has_arbiter):
             self._post(alerts, is_down=is_down)
-        elif is_down and self._is_cut_off and not (is_leaving or account.has_replicas):
+        elif (
+            self._is_cut_off
+            and (is_down or lacks_steps(account))
+            and not (is_leaving or account.has_replicas)
+        ):
             alert = unreachable_alert(account, record.attempt, socket.gethostname())
             if alert.key not in self._delivered and alert.key not in self._posted:
-                self._post([alert], is_down=is_down)
+                self._post([alert], is_down=True)
         if self._dashboard is not None and (self._recorder or not self._settings.has_replicas):
             self._dashboard.show(account, self._contact)
         return receipt
