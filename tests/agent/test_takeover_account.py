@@ -86,3 +86,20 @@ def test_the_final_step_survives_the_loss_of_the_lighthouse_during_the_final_sav
     send_to_all(host.launcher.family(), signal.SIGKILL)
     job.write("saved", "")
     assert figures(peer, *([] if has_replicas else [start()])) == (138, 1)
+
+
+class LossNotCountedError(Exception):
+    pass
+
+
+@pytest.mark.xfail(strict=True, raises=LossNotCountedError, reason="a spare begins a new launch's record")
+def test_the_loss_counts_if_only_a_spare_survives(job):
+    host, peer, start = start_nodes(job, STEPS, has_replicas=False)
+    host.wait_until_ready(2)
+    (spare := start()).read_until("this node is a spare")
+    send_to_all([*host.launcher.family(), *peer.launcher.family()], signal.SIGKILL)
+    start().wait_until_ready(4).finish()
+    last = spare.launcher.finish().splitlines()[-1]
+    assert "Finished" in last
+    if "No failures" in last:
+        raise LossNotCountedError(last)
