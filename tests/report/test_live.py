@@ -218,3 +218,12 @@ def test_a_post_that_was_lost_in_an_outage_arrives_once_afterward(posting):
     posting.world.train(31, 32)
     posting.wait(10)
     assert posting.posts == ["replica_failed"]
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_job_that_waits_for_a_node_is_stalled_but_a_slow_start_is_not(posting, has_restarted):
+    posting.world.fail()
+    if has_restarted:
+        posting.world.restart()
+    posting.wait(90)
+    assert posting.posts == ["replica_failed", *([] if has_restarted else ["job_stalled"])]

@@ -12,6 +12,8 @@ from procguard.wire.messages import clipped
 
 SETTLE_S = 3.0
 """How long an incident waits for its diagnosis, which can change its kind, cause and hosts."""
+NODE_WAIT_S = 45.0
+"""How long after an incident a job that has not restarted its workers counts as stalled."""
 _EVENTS = {
     "failure": ("replica_failed", "replica_failed"),
     "departure": ("node_left", "replica_left"),
@@ -27,7 +29,13 @@ class Alerts:
         self._seen_at: dict[str, float] = {}
 
     def due(
-        self, account: Account, now: float, attempt: str = "", *, is_leaving: bool = False
+        self,
+        account: Account,
+        now: float,
+        attempt: str = "",
+        *,
+        is_leaving: bool = False,
+        has_workers: bool = True,
     ) -> list[Alert]:
         """Return all alerts so far, oldest first, including those that were delivered.
 
@@ -44,6 +52,10 @@ class Alerts:
         if account.state is AccountState.STALLED and not account.has_replicas:
             # The record of such a job lists a stall only once it is over, under the same key.
             incidents.append(_stall(account, attempt, account.reason))
+        is_waiting = account.state is AccountState.RESTARTING and not (has_workers or is_leaving)
+        waited_s = now - max(self._seen_at.values(), default=now)
+        if is_waiting and waited_s >= NODE_WAIT_S and not account.has_replicas:
+            incidents.append(_stall(account, attempt, "training has stopped, and the job waits for nodes"))
         alerts = [_incident_alert(account, each) for each in incidents]
         return [*alerts, _end_alert(account)] if account.has_ended else alerts
 

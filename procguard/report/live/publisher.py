@@ -166,7 +166,13 @@ class Publisher:
         is_leaving = self._console.is_stopped or self._finished.is_set()
         alerts = [
             each
-            for each in self._alerts.due(account, time.monotonic(), record.attempt, is_leaving=is_leaving)
+            for each in self._alerts.due(
+                account,
+                time.monotonic(),
+                record.attempt,
+                is_leaving=is_leaving,
+                has_workers=bool(record.members),
+            )
             if each.key not in self._delivered and each.key not in self._posted
         ]
         receipt = None
