@@ -62,7 +62,22 @@ def test_everything_opens(release, released_report, place):  # noqa: F811
     assert printed("report", place).items() >= (released_report | {"directory": place}).items()
 
 
+def adopt_rounding(checkpoint, layer, optimizer):
+    """The stored steps ran on another CPU, whose last bits can differ. PyTorch's own reader supplies them."""
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    own = {}
+    for name, parameter in layer.named_parameters():
+        own[f"model.1.{name}"] = parameter.detach()
+        own |= {f"optimizer.state.1.{name}.{key}": each for key, each in optimizer.state[parameter].items()}
+    computed = {key: each.clone() for key, each in own.items()}
+    dcp.load(own, checkpoint_id=checkpoint)
+    torch.testing.assert_close(own, computed, rtol=1e-6, atol=0)
+
+
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_the_job_continues_to_the_weights_of_plain_pytorch(released_report, place, job):  # noqa: F811
     pytest.importorskip("torch")
     from tests.compatibility import stored_job
@@ -70,6 +85,8 @@ def test_the_job_continues_to_the_weights_of_plain_pytorch(released_report, plac
     launcher = job.spawn(*PROCGUARD_RUN, "--replicas=1", f"--checkpoint-dir={place}", HERE / "stored_job.py")
     model, optimizer = stored_job.build()
     for step in range(stored_job.STEPS):
+        if step == released_report["step"]:
+            adopt_rounding(job.directory / "directory" / f"step-{step:09d}.dcp", model[1], optimizer)
         stored_job.train_step(model, optimizer, step)
     assert f"weights {model[1].weight.tolist()}" in launcher.finish()
     report = printed("report", place)
