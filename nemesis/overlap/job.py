@@ -13,6 +13,7 @@ from nemesis.hosts import host_name
 from nemesis.node_loss.job import STEPS_BEFORE_LOSS, TAKEOVER_S, NodeJob
 from nemesis.overlap import disk
 from nemesis.plan import Feature
+from nemesis.record import Failures
 
 OVERLAP_S = 2.0
 DELAY_MAX_S = 1.5
@@ -74,6 +75,9 @@ class OverlapJob(NodeJob):
         else:
             self._signaled.add(node)
             self._hosts.terminate(node)
+            if any("-" not in each for each in self.episode.fault.split("+")):
+                # A replica that is to write the last checkpoint dies of the storage's error.
+                self.record.failures.append(Failures((host_name(node),), 0, len(self._training[node])))
 
     def _settle(self) -> None:
         self.wait(lambda: self._signaled.isdisjoint(self.launchers()), "the signaled nodes to exit")
