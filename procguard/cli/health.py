@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from procguard.cli.incidents import format_local_time, format_percent, pluralize
+from procguard.cli.incidents import format_local_time, pluralize
+from procguard.report.console.wording import format_goodput
 from procguard.system.text import format_duration
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
@@ -60,7 +61,7 @@ def progress(health: HealthView) -> str:
     if health.failed_steps:
         parts.append(pluralize(health.failed_steps, "failed step"))
     if health.goodput is not None:
-        parts.append(f"goodput {format_percent(health.goodput)}")
+        parts.append(f"goodput {format_goodput(health.goodput)}")
     return ", ".join(parts)
 
 

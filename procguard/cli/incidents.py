@@ -11,6 +11,7 @@ import textwrap
 from collections.abc import Container, Sequence
 from datetime import datetime
 
+from procguard.report.console.wording import format_goodput
 from procguard.system.text import display_width, format_duration, printable, table
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
@@ -101,7 +102,7 @@ def summary(job: JobView) -> str:
         parts = [who if loss == "nothing" else f"{who}, at a cost of {loss}"]
         if job.health.stalled_s:
             parts.append(f"The job was stalled for {format_duration(job.health.stalled_s)}")
-        return ". ".join([*parts, f"Goodput over {observed} was {format_percent(job.health.goodput)}."])
+        return ". ".join([*parts, f"Goodput over {observed} was {format_goodput(job.health.goodput)}."])
     if not cost.steps_lost and cost.seconds_lost < 0.001:
         return f"{who}. Nothing was lost in {observed} of training."
     return (

@@ -11,13 +11,14 @@ from procguard.errors import UsageError
 from procguard.lighthouse.lease import read_lease
 from procguard.report import store
 from procguard.report.record import LaunchRecord
-from procguard.report.recorder import WRITE_S
+from procguard.report.writer import WRITE_S
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.network.addresses import LOOPBACK
 from procguard.wire.lease_record import LeaseRecord
 
 POLL_S = 0.25
 FRESH_S = WRITE_S + 1.0
+STALE_S = 2 * WRITE_S
 SILENT_S = 15.0
 """A job that was seen to write counts as running for this long, which covers slow storage."""
 CLOCK_SKEW_S_MAX = 3600.0
@@ -39,11 +40,13 @@ class JobDirectory:
         self.record: LaunchRecord | None = None
         self.lease: LeaseRecord | None = None
         self._read()
-        self.changed_at = -inf
+        self.changed_at = self._recorded_at = -inf
 
     def refresh(self) -> None:
-        before = self._version()
+        before, record = self._version(), self.record
         self._read()
+        if self.record != record:
+            self._recorded_at = time.monotonic()
         if self._version() != before:
             self.changed_at = time.monotonic()
 
@@ -71,6 +74,21 @@ class JobDirectory:
         if self.record and self.is_unfinished and abs(time.time() - self.record.updated_at) < FRESH_S:
             return True
         return (self.is_unfinished or bool(self.held_lease)) and time.monotonic() - self.changed_at < SILENT_S
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the record of an unfinished launch is no longer being updated."""
+        if self.record is None or not self.is_unfinished:
+            return False
+        is_fresh = abs(time.time() - self.record.updated_at) < FRESH_S
+        return not is_fresh and time.monotonic() - self._recorded_at > STALE_S
+
+    def await_record(self, timeout_s: float) -> None:
+        """If the record seems stale, wait for its next write, because clocks can differ."""
+        deadline = time.monotonic() + min(timeout_s, FRESH_S)
+        while self.is_stale and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            self.refresh()
 
     def await_write(self, timeout_s: float) -> None:
         """If it is unclear whether the job runs, wait for its next write, because clocks can differ."""
@@ -102,8 +120,7 @@ class JobDirectory:
 
     def _read(self) -> None:
         try:
-            self.launch = max(store.launch_names(self.storage), default="")
-            self.record = store.read_launch(self.storage, self.launch) if self.launch else None
+            self.launch, self.record = store.newest_launch(self.storage)
             self.lease = read_lease(self.location, self.lease.number if self.lease else 0)
         except OSError as error:
             raise UsageError(

@@ -74,6 +74,8 @@ class _View:
         if self._snapshot is None:
             job.await_write(self._decide_by - time.monotonic())
         self.is_running = self._snapshot is not None or job.is_running
+        if self.is_running:
+            job.await_record(self._decide_by - time.monotonic())
         if job.record is None and not self.is_running:
             raise LighthouseUnreachable(job.why_not_running())
 
@@ -91,7 +93,9 @@ class _View:
         return "\n".join(lines)
 
     def _status(self) -> LaunchStatus:
-        return status_of(self.job.record, self._newest_checkpoint(), is_running=self.is_running)
+        return status_of(
+            self.job.record, self._newest_checkpoint(), is_running=self.is_running, is_stale=self.job.is_stale
+        )
 
     def _newest_checkpoint(self) -> Saved | None:
         """A record from an earlier release has none, and that of a killed job may lack the last one."""

@@ -8,15 +8,16 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from procguard.cli.incidents import format_percent, pluralize
+from procguard.cli.incidents import pluralize
 from procguard.cli.stored_report import format_date
+from procguard.report.console.wording import format_goodput
 from procguard.report.facts import Awaited, Mode, Saved
 from procguard.report.record import Incident, LaunchRecord, Outcome
 from procguard.report.totals import build_report
 from procguard.system.text import format_duration, join_names, printable, table
 
 HOSTS_SHOWN_MAX = 8
-State = Outcome | Literal["waiting", "starting", "running", "recovering", "unknown"]
+State = Outcome | Literal["waiting", "starting", "running", "recovering", "stale", "unknown"]
 
 
 class LaunchStatus(Struct):
@@ -44,7 +45,9 @@ class LaunchStatus(Struct):
     warnings: list[str] = []
 
 
-def status_of(record: LaunchRecord | None, on_disk: Saved | None, *, is_running: bool) -> LaunchStatus:
+def status_of(
+    record: LaunchRecord | None, on_disk: Saved | None, *, is_running: bool, is_stale: bool = False
+) -> LaunchStatus:
     """``on_disk`` is the directory's newest checkpoint, which can be newer than the record."""
     if record is None:
         return LaunchStatus("waiting", is_running, step=on_disk.step if on_disk else 0, checkpoint=on_disk)
@@ -54,7 +57,7 @@ def status_of(record: LaunchRecord | None, on_disk: Saved | None, *, is_running:
     if record.outcome is None and report.mode == "one_world" and facts.snapshot:
         step = max(step, facts.snapshot.step)  # the launcher polls the two at different moments
     status = LaunchStatus(
-        _state(record, is_running=is_running),
+        "stale" if is_running and is_stale else _state(record, is_running=is_running),
         is_running,
         record.updated_at,
         facts.script,
@@ -70,7 +73,7 @@ def status_of(record: LaunchRecord | None, on_disk: Saved | None, *, is_running:
         last_incident=report.incidents[-1] if report.incidents else None,
         warnings=report.warnings,
     )
-    if is_running and record.outcome is None:
+    if is_running and record.outcome is None and not is_stale:
         hosts = dict.fromkeys(host for each in record.members.values() for host in each.hosts)
         status.nodes, status.spares = facts.nodes or tuple(hosts), facts.spares if facts.nodes else None
         status.snapshot, status.awaited = facts.snapshot, facts.awaited
@@ -99,10 +102,12 @@ def _headline(status: LaunchStatus, now: float) -> str:
     name = status.script or "The job"
     if status.state == "waiting" or status.updated_at is None:
         return f"{name} is not training: its launchers are waiting for nodes, starting or exiting"
-    if status.is_running:
+    if status.is_running and status.state != "stale":
         state = "running, and has reported no step yet" if status.state == "starting" else status.state
         return f"{name} is {state} (updated {_ago(status.updated_at, now)})"
     when = f"at step {status.step}, {_ago(status.updated_at, now)} ({format_date(status.updated_at)})"
+    if status.state == "stale":
+        return f"{name} was last seen {when}. Its record is out of date: it may be waiting for nodes"
     if status.state == "unknown":
         return f"{name} was last seen {when}. It was killed, or cannot write to its directory"
     return f"{name} {status.state} {when}"
@@ -127,8 +132,11 @@ def _rows(status: LaunchStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "", "writing is failing; the job's console has the error"
     if status.is_running or (status.steps_at_risk and status.state != "finished"):
         yield "Work at risk" if status.is_running else "Work lost", _unsaved(status)
-    ratio = "" if status.goodput is None else f", {format_percent(status.goodput)} goodput"
-    yield "This launch", f"{pluralize(status.failures, 'failure')}{ratio}"
+    ratio = "" if status.goodput is None else f", {format_goodput(status.goodput)} goodput"
+    yield (
+        "Last launch" if status.state == "waiting" and status.updated_at else "This launch",
+        f"{pluralize(status.failures, 'failure')}{ratio}",
+    )
     if incident := status.last_incident:
         yield from _incident_rows(incident, now)
     yield from (("Warning", text) for text in status.warnings)

@@ -8,10 +8,11 @@ from datetime import datetime
 
 import msgspec
 
-from procguard.cli.incidents import format_cost, format_local_time, format_percent, pluralize
+from procguard.cli.incidents import format_cost, format_local_time, pluralize
 from procguard.cli.report import TOP_FAILURES_SHOWN
 from procguard.errors import UsageError
 from procguard.report import store
+from procguard.report.console.wording import format_goodput
 from procguard.report.page import render_page
 from procguard.report.record import Incident
 from procguard.report.totals import Report, build_report, losses
@@ -51,7 +52,7 @@ def _lines(report: Report) -> Iterator[str]:
     last = report.launches[-1]
     outcome, failures = (last.outcome or "last seen").capitalize(), pluralize(report.failures, "failure")
     yield f"{outcome} at step {report.step}, {format_local_time(last.ended_at)}."
-    ratio = "" if report.goodput is None else f", {format_percent(report.goodput)} goodput"
+    ratio = "" if report.goodput is None else f", {format_goodput(report.goodput)} goodput"
     lost_s = sum(losses(report).values())
     loss = format_cost(report.steps_lost, lost_s, " and ")
     yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."

@@ -41,6 +41,8 @@ NOTE_ERROR_S = 0.5
 """How inexact the time of a launcher's note can be."""
 OUTAGE_S_MIN = 5.0
 """A new lighthouse can pause training for a few seconds even if the storage works."""
+STOP_SPREAD_S = 5.0
+"""Nodes that leave within this time were stopped together."""
 LOST_UNSEEN = "lost together with the lighthouse"
 NODE_LOST = "node lost"
 _KINDS: dict[EventKind, Kind] = {
@@ -112,14 +114,25 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
     """Return a copy that accounts for everything up to ``at``."""
     record = deepcopy(record)
     record.outcome, record.updated_at = outcome, at
+    stalled_until, record.stalled_s = min(at, (record.accounted_at or 0.0) + record.stalled_s), 0.0
     if (pause := record.pause) is not None:
-        is_down = any(each.key in pause.keys and each.kind != "departure" for each in record.incidents)
-        # Replicas finish without the one that has failed, whereas one world has to restart first.
-        has_waited = is_down and (outcome != "finished" or bool(record.attempt))
-        _settle(record, pause, 0.0, at if has_waited else pause.marked_at)
+        _settle(record, pause, 0.0, _end_of_loss(record, pause, at))
+    # A script that has finished was idle after its last step, which is not a stall.
+    if record.accounted_at and stalled_until > record.accounted_at and outcome != "finished":
+        _settle(record, Pause(record.accounted_at, "stalls"), 0.0, stalled_until)
     for name in list(record.members):
         _remove(record, name, at)
     return record
+
+
+def _end_of_loss(record: LaunchRecord, pause: Pause, at: float) -> float:
+    """Return until when a pause that no commit has ended counts as lost."""
+    if any(each.key in pause.keys and each.kind != "departure" for each in record.incidents):
+        # Replicas finish without the one that has failed, whereas one world has to restart first.
+        return at if record.outcome != "finished" or record.attempt else pause.marked_at
+    # After a departure, waiting for a node is lost, but shutting down is not.
+    until = record.waited_until if record.outcome in ("stopped", "finished") else at
+    return until if pause.keys and until - pause.marked_at > STOP_SPREAD_S else pause.marked_at
 
 
 def awaits_origin(incident: Incident) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
 from procguard.report.accounting import Entry, apply
 from procguard.report.record import LaunchRecord
 from procguard.system.progress import WARMUP_STEPS
-from procguard.system.text import abridge, format_duration
-from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent
+from procguard.system.text import abridge, format_duration, join_names
+from procguard.wire.feed_messages import CAUSE_MAX, EventCause, EventKind, FeedAnswer, FeedEvent
 from procguard.wire.legacy import with_cause
 from procguard.wire.messages import clipped
 
@@ -26,16 +28,30 @@ def described(kind: EventKind, replica: str, hosts: Sequence[str], text: str, li
     return FeedEvent(kind, 0, clipped(replica), names, cause, clipped(line, CAUSE_MAX))
 
 
+def _remaining_hosts(record: LaunchRecord) -> list[str]:
+    """Return the hosts of the latest attempt that are not known to be lost or to have left."""
+    if member := record.members.get(""):
+        return [*member.hosts]
+    endings = [each for each in record.incidents if each.ends(record.attempt)]
+    absences = [each for each in endings if each.kind != "failure" or each.cause_kind is EventCause.UNSEEN]
+    hosts = [span.host for span in record.spans if span.began_at == record.spans[-1].began_at]
+    return [host for host in hosts if not any(host in each.hosts for each in absences)]
+
+
 class Journal:
     """Takes events from the lighthouse's feed or, in a job without replicas, from the agent.
 
     Attributes:
         cursor: the feed, and how many of its events have arrived.
+        is_inherited: whether a spare has taken over the stored record, and still waits for a round.
     """
 
     def __init__(self, token: str) -> None:
         self.record, self.cursor = LaunchRecord(), ("", 0)
+        self.is_inherited = False
         self._token = token
+        self._is_renumbered = False
+        """Whether attempt 0 continues a launch, because all nodes that knew the count were lost."""
         self._entries: deque[Entry] = deque(maxlen=ENTRIES_MAX)
         self._commit: Entry | None = None
         self._attempts: list[int] = []
@@ -52,7 +68,11 @@ class Journal:
         if answer.commit and self.cursor == (answer.feed, answer.position + len(answer.events)):
             self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1], answer.server))
 
-    def started(self, attempt: int, hosts: Sequence[str], at: float, tag: str = "") -> None:
+    def started(
+        self, attempt: int, hosts: Sequence[str], at: float, tag: str = "", *, has_former_spare: bool = False
+    ) -> None:
+        self._is_renumbered |= has_former_spare and not attempt
+        self.is_inherited, self.record.stalled_s = False, 0.0
         if self.record.members:
             self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
         self._attempts, self._step = [*self._attempts[:1], attempt], None
@@ -68,6 +88,17 @@ class Journal:
         elif step > self._step:
             self._add(Entry(self._token, None, at, FeedEvent(EventKind.COMMIT, step)))
         self._step, self._idle_s = step, max(self._idle_s, idle_s) if step == self._step else 0.0
+        self.record.stalled_s = self._idle_s if self._has_stalled() else 0.0
+
+    def inherit(self, stored: LaunchRecord, at: float) -> str:
+        """Continue a record whose nodes are all gone. Return their loss, unless it was already recorded."""
+        self.record, self.is_inherited, self.cursor = stored, True, (self._token, 0)
+        stored.facts = replace(stored.facts, nodes=(), snapshot=None, awaited=None)
+        if not (hosts := _remaining_hosts(stored)):
+            return ""
+        text = f"lost all nodes that were training: {join_names(hosts)}"
+        self.add(described(EventKind.FAILURE, "", hosts, text)._replace(cause=EventCause.UNSEEN), at)
+        return text
 
     def left(self, host: str, at: float) -> None:
         """Date the departure at the last commit, so that shutting down is lost only if the job continues."""
@@ -98,10 +129,13 @@ class Journal:
         if self._token in stored.feeds:
             return True
         if self._attempts:
-            if stored.outcome == "finished" or not self._attempts[-1]:
+            is_restart = self._attempts[-1] > 0 or self._is_renumbered
+            if stored.outcome == "finished" or stored.start_error or not is_restart:
                 return False
-            knows_more = self._attempts[0] > 0
+            knows_more = self._attempts[0] > 0 or self._is_renumbered
             entries = [each for each in self._entries if each.at > stored.updated_at]
+            if self._attempts == [0] and stored.attempt != own.attempt:  # a spare may have written it since
+                entries = list(self._entries)
             if not knows_more:
                 return stored.updated_at >= own.began_at
         else:

@@ -215,6 +215,19 @@ class LaunchRecord(Struct):
     server: tuple[Text, Text] | None = None
     """The token and host of the launcher that runs the last feed's lighthouse."""
     previous_server: tuple[Text, Text] | None = None
+    stalled_s: Time = 0.0
+    """Without replicas, the length of a stall in progress."""
+    waited_until: Time = 0.0
+    """When a launcher that had no workers received its stop signal."""
+    start_error: Text = ""
+    """Why the launch failed before it could start any workers."""
+
+    @property
+    def interrupted_step(self) -> int | None:
+        """The next launch's ``previous_step``."""
+        if self.start_error:
+            return self.previous_step
+        return 0 if self.outcome == "finished" else self.step
 
     @property
     def all_incidents(self) -> list[Incident]:

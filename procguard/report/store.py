@@ -29,9 +29,9 @@ def launch_names(storage: Storage) -> list[str]:
     return sorted({match[1] for match in map(_FILE.fullmatch, storage.names(REPORT_DIRECTORY)) if match})
 
 
-def next_name(names: list[str]) -> str:
+def next_name(names: list[str], suffix: str = "") -> str:
     number = int(names[-1].partition("-")[0]) if names else 0
-    return f"{number + 1:09d}-{uuid4().hex[:8]}"
+    return f"{number + 1:09d}-{suffix or uuid4().hex[:8]}"
 
 
 def read_launch(storage: Storage, name: str) -> LaunchRecord | None:
@@ -43,6 +43,11 @@ def read_launch(storage: Storage, name: str) -> LaunchRecord | None:
             copies.append(msgspec.json.decode(content, type=resolved(LaunchRecord)))
     usable = [each for each in copies if each.version == VERSION and each.feeds]
     return max(usable, key=lambda each: each.serial, default=None)
+
+
+def newest_launch(storage: Storage) -> tuple[str, LaunchRecord | None]:
+    name = max(launch_names(storage), default="")
+    return name, read_launch(storage, name) if name else None
 
 
 def write_launch(storage: Storage, name: str, record: LaunchRecord) -> None:

@@ -183,6 +183,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
 def _warnings(records: Sequence[LaunchRecord]) -> Iterator[str]:
     for number, each in enumerate(records, 1):
         prefix = f"Launch {number}: " if len(records) > 1 else ""
+        if each.start_error:
+            yield f"{prefix}No workers were started: {printable(each.start_error)}"
         yield from (prefix + printable(text) for text in each.warnings.values())
 
 

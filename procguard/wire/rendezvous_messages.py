@@ -36,7 +36,14 @@ class HostedReplica(NamedTuple):
 
 
 @optional_fields(
-    "keep_alive_s", "replica", "has_default_keep_alive", "launcher", "host", "last_round", "trained_rounds"
+    "keep_alive_s",
+    "replica",
+    "has_default_keep_alive",
+    "launcher",
+    "host",
+    "last_round",
+    "trained_rounds",
+    "was_spare",
 )
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
@@ -64,6 +71,8 @@ class NodeOffer(NamedTuple):
     """The last round that the node was in. 0 if it is new or was evicted, and None from earlier releases."""
     trained_rounds: UInt63 = 0
     """The node's consecutive rounds up to ``last_round``, since its workers first reported a step."""
+    was_spare: bool = False
+    """Whether the node has seen the job run without it. Only the job's record depends on this."""
 
 
 class RoundNode(NamedTuple):

@@ -7,12 +7,15 @@ import re
 import signal
 
 import pytest
+from click.testing import CliRunner
 
+from procguard.cli.status_and_kill import status
 from procguard.cli.stored_report import stored_report
 from tests.agent.test_console import REPLICA, STEPS, Console
 from tests.harness.ports import master_port
 from tests.harness.process import send_to_all
-from tests.harness.waiting import until
+from tests.harness.waiting import DEADLINE_S, until
+from tests.web import watched
 
 pytestmark = pytest.mark.chaos
 
@@ -32,7 +35,7 @@ for step in range(1, 0 if os.path.exists("saved") else 139):
 MODES = pytest.mark.parametrize("has_replicas", [False, True], ids=["one_world", "replicas"])
 
 
-def start_nodes(job, script, has_replicas):
+def start_nodes(job, script, has_replicas, *more):
     """Return the lighthouse's node, its peer, and a function that starts a further node."""
     options = [
         "--nnodes=2",
@@ -43,7 +46,7 @@ def start_nodes(job, script, has_replicas):
     options.append(f"--master-port={master_port()}")
 
     def start():
-        return Console(job, job.launch(script, *options))
+        return Console(job, job.launch(script, *options, *more))
 
     host = start()
     until(lambda: list(job.directory.glob("out/.procguard-lease/*.json")), "the first node has the lease")
@@ -88,18 +91,42 @@ def test_the_final_step_survives_the_loss_of_the_lighthouse_during_the_final_sav
     assert figures(peer, *([] if has_replicas else [start()])) == (138, 1)
 
 
-class LossNotCountedError(Exception):
-    pass
+def status_of(job):
+    return CliRunner().invoke(status, [f"--checkpoint-dir={job.directory / 'out'}"]).stdout
 
 
-@pytest.mark.xfail(strict=True, raises=LossNotCountedError, reason="a spare begins a new launch's record")
-def test_the_loss_counts_if_only_a_spare_survives(job):
-    host, peer, start = start_nodes(job, STEPS, has_replicas=False)
+@pytest.fixture
+def webhook():
+    """Yield the option for an endpoint, and the posts that it has received."""
+    with watched.webhook() as server:
+        yield f"--webhook-url={server.url}", server.posts
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_the_loss_counts_if_only_a_spare_survives(job, webhook, has_waited):
+    option, posts = webhook
+    host, peer, start = start_nodes(job, STEPS, False, option)
     host.wait_until_ready(2)
     (spare := start()).read_until("this node is a spare")
     send_to_all([*host.launcher.family(), *peer.launcher.family()], signal.SIGKILL)
-    start().wait_until_ready(4).finish()
-    last = spare.launcher.finish().splitlines()[-1]
-    assert "Finished" in last
-    if "No failures" in last:
-        raise LossNotCountedError(last)
+    if has_waited:
+        spare.read_until("lost all nodes that were training")
+        until(lambda: posts, "the spare posts the loss")
+        assert re.search("is recovering.*1 failure", status_of(job), re.DOTALL)
+    (fourth := start()).wait_until_ready(4).finish()
+    assert figures(spare, fourth)[1] == 1
+    assert [(each["event"], each["failures"]) for each in posts] == [
+        ("replica_failed", 1),
+        ("job_finished", 1),
+    ]
+    assert re.search(r"failure on .*, [1-9]\d+ steps lost", status_of(job))
+
+
+def test_a_launch_that_fails_in_the_rendezvous_has_its_own_outcome_and_cause(job, webhook):
+    option, posts = webhook
+    job.launch(TRAINS_ONCE, "--checkpoint-dir=out", "--standalone").finish()
+    options = "--nnodes=3", "--checkpoint-dir=out", "--local-addr=127.0.0.1", "--rdzv-conf=join_timeout=6"
+    for launcher in [job.launch(TRAINS_ONCE, *options, option) for _ in range(2)]:
+        assert "timed out" in launcher.communicate(DEADLINE_S)[1]
+    assert re.search("train.py failed.*too few nodes", status_of(job), re.DOTALL)
+    assert [(each["event"], "too few nodes" in each["text"]) for each in posts] == [("job_failed", True)]

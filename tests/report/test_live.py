@@ -193,7 +193,7 @@ def posting(monkeypatch):
     monkeypatch.setattr(publisher, "start_thread", Mock())
     monkeypatch.setattr(publisher, "Webhook", lambda url: Mock(send=send))
     monkeypatch.setattr(publisher, "Observer", lambda *_: Mock(request=request))
-    console = Mock(idle_s=0.0, is_stopped=False, lighthouse=Mock(is_separate=False))
+    console = Mock(idle_s=0.0, is_stopped=False, start_error="", lighthouse=Mock(is_separate=False))
     reporter = publisher.Publisher(settings("--webhook-url=http://127.0.0.1/"), console)
     reporter._recorder, node.wait = Mock(current=lambda: world.journal.record), wait
     world.train(1, 30)

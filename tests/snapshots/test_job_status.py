@@ -170,3 +170,12 @@ def test_a_request_follows_a_takeover_but_not_a_relaunch(tmp_path, monkeypatch, 
     result = invoke(drain, tmp_path, "--whole-job")
     assert any(requests) == (name == FIRST)
     assert "The job has exited" in result.stdout if name == FIRST else "later launch" in str(result.exception)
+
+
+@pytest.mark.parametrize(("outcome", "text"), [(None, "record is out of date"), ("finished", "Last launch")])
+def test_a_live_launcher_does_not_make_an_old_record_current(tmp_path, monkeypatch, outcome, text):
+    monkeypatch.setattr(job_directory.JobDirectory, "is_running", True)
+    record(tmp_path, age_s=100, outcome=outcome)
+    result = invoke(status, tmp_path, "--timeout=0.01")
+    assert result.exit_code == 0 and text in result.stdout
+    assert "is running" not in result.stdout and "Nodes" not in result.stdout

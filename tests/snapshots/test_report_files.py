@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import threading
+import time
 from contextlib import closing
 from functools import partial
 
@@ -14,9 +15,13 @@ from click.testing import CliRunner
 
 from procguard.cli.failures import report
 from procguard.errors import UsageError
-from procguard.report import recorder as recorders
 from procguard.report import store
+from procguard.report import writer as writers
+from procguard.report.facts import Facts
+from procguard.report.failed_start import record_failed_start
 from procguard.report.journal import described
+from procguard.report.live.account import account_of
+from procguard.report.live.alerts import SETTLE_S, Alerts
 from procguard.report.recorder import Recorder
 from procguard.snapshots.inspection import checkpoints_at
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -71,7 +76,7 @@ def test_a_writer_that_thaws_after_the_launch_has_ended_keeps_the_final_record(t
     final = store.read_launch(storage, name)
     final.serial, final.step, final.outcome = final.serial + 1, 25, "finished"
     store.write_launch(storage, name, final)
-    monkeypatch.setattr(recorders, "WRITE_S", 0.0)
+    monkeypatch.setattr(writers, "WRITE_S", 0.0)
     thawed.set()
     assert frozen.finish("finished", awaits_writer=True).report
     assert store.read_launch(storage, name) == final
@@ -143,6 +148,8 @@ def test_a_launch_that_never_trains_does_not_write_to_a_directory_that_is_in_use
         rejected.started(0, ["b"])
         rejected.ended(described(EventKind.FAILURE, "", ["b"], "the directory is in use"))
         assert rejected.finish("failed").report == ""
+        record_failed_start(str(tmp_path), time.time(), "timed out", Facts())
+        assert len(store.launch_names(storage_at(tmp_path))) == 1
         assert "0 failures" in printed(tmp_path)
 
 
@@ -151,7 +158,7 @@ def test_unusable_storage_costs_one_warning_and_not_the_summary(tmp_path, monkey
     (tmp_path / "file").touch()
     released = threading.Event()
     if hangs:
-        monkeypatch.setattr(recorders, "FINISH_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(writers, "FINISH_TIMEOUT_S", 0.1)
         monkeypatch.setattr(store, "launch_names", lambda _: released.wait() and [])
     summary = launch(tmp_path / "file")
     released.set()
@@ -255,8 +262,8 @@ def test_a_crash_and_a_warning_reach_the_last_line_of_every_stopped_node(tmp_pat
 
 @pytest.mark.parametrize("outcome", [None, "stopped"])
 def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path, monkeypatch, outcome):
-    monkeypatch.setattr(recorders, "POLL_S", 0.02)
-    monkeypatch.setattr(recorders, "WRITE_S", 0.2)
+    monkeypatch.setattr(writers, "POLL_S", 0.02)
+    monkeypatch.setattr(writers, "WRITE_S", 0.2)
     writer, survivor = (Recorder(lambda: str(tmp_path), partial(bool, writes)) for writes in (True, False))
     writer.set_facts(checkpoints_written=3)
     for each in writer, survivor:
@@ -271,3 +278,55 @@ def test_a_survivor_continues_the_record_although_no_round_appoints_it(tmp_path,
     stored = store.read_launch(storage, name)
     assert (stored.outcome, stored.step, stored.host_failures) == ("stopped", 24, {"a": 1})
     assert stored.facts.checkpoints_written == 3 and (tmp_path / "report.html").exists()
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """Return a function that creates a node's recorder, with short intervals."""
+    monkeypatch.setattr(writers, "POLL_S", 0.01)
+    monkeypatch.setattr(writers, "WRITE_S", 0.05)
+    return lambda *, writes: Recorder(lambda: str(tmp_path), lambda: writes)
+
+
+def train(recorder, hosts, step, **options):
+    recorder.started(0, hosts, tag=hosts, **options)
+    recorder.stepped(1)
+    recorder.stepped(step)
+    return recorder
+
+
+def test_a_stop_right_after_the_writers_loss_is_stored(tmp_path, node):
+    survivor = train(node(writes=False), "abc", 24)
+    train(node(writes=True), "abc", 15).close()
+    survivor.ended(described(EventKind.FAILURE, "", ["a"], "lost"))
+    survivor.finish("stopped")
+    survivor.close()
+    _, stored = store.newest_launch(storage_at(tmp_path))
+    assert (stored.outcome, stored.step, stored.host_failures) == ("stopped", 24, {"a": 1})
+    assert "Stopped at step 24" in printed(tmp_path)
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_new_node_continues_the_launch_that_only_a_spare_has_survived(tmp_path, node, has_waited):
+    train(node(writes=True), "abc", 28).close()
+    if has_waited:
+        with closing(node(writes=False)) as spare:
+            spare.stands_by(is_job_running=False)
+            until(lambda: spare.is_writer, "the spare writes")
+            account, alerts = account_of(spare.current(), "job"), Alerts()
+            alerts.due(account, 0.0)
+            (alert,) = alerts.due(account, SETTLE_S)
+            assert (alert.event, alert.hosts, alert.step) == ("replica_failed", ("a", "b", "c"), 28)
+    assert train(node(writes=True), "def", 40, has_former_spare=True).finish("finished").failures == 1
+    found = json.loads(printed(tmp_path, "--json"))
+    assert (len(found["launches"]), found["step"], found["steps_lost"]) == (1, 40, 28)
+    assert dict(found["host_failures"]) == {"a": 1, "b": 1, "c": 1}
+
+
+def test_a_failed_start_is_one_launch_and_does_not_hide_the_step_before_it(tmp_path, node):
+    train(node(writes=True), "abc", 28).finish("stopped")
+    for began_at in [time.time()] * 2:
+        record_failed_start(str(tmp_path), began_at, "too few nodes", Facts())
+    assert "Failed at step 28" in printed(tmp_path)
+    assert printed(tmp_path).count("too few nodes") == 1
+    assert train(node(writes=True), "abc", 40).finish("finished").repeated_steps == 28

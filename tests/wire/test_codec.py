@@ -526,6 +526,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "host": "",
             "last_round": None,
             "trained_rounds": 0,
+            "was_spare": False,
         },
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},

@@ -6,7 +6,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -18,11 +19,21 @@ from procguard.agent.command_line.slurm_stand_in import StandIn
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan
+from procguard.agent.status.collector import script_name
 from procguard.agent.workers.launch_directory import launch_directory
-from procguard.errors import ChildFailedError, ProcGuardError, SignalException, UsageError
+from procguard.errors import (
+    ChildFailedError,
+    LighthouseUnreachable,
+    ProcGuardError,
+    RendezvousTimeout,
+    SignalException,
+    UsageError,
+)
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.process.stop_signals import treat_preemption_as_sigterm
 from procguard.report.console.launch import LaunchConsole
+from procguard.report.facts import Facts
+from procguard.report.failed_start import record_failed_start
 from procguard.report.live.publisher import Publisher
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
@@ -50,7 +61,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 os.environ.update(_script_defaults(line.options))
                 plan = build_plan(line, os.environ)
                 publisher = Publisher(monitoring_of(line, plan, os.environ), console)
-                status = _launch(plan, console)
+                with _recording_failed_start(plan, console):
+                    status = _launch(plan, console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
         console.stop(error.sigval)
@@ -82,6 +94,19 @@ def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:
         "PROCGUARD_KEEP_CHECKPOINTS": options["keep_checkpoints"],
     }
     return {name: str(value) for name, value in variables.items() if value}
+
+
+@contextmanager
+def _recording_failed_start(plan: JobPlan, console: LaunchConsole) -> Iterator[None]:
+    """A launch that was rejected raises other errors, and leaves no record."""
+    began_at = time.time()
+    try:
+        yield
+    except (RendezvousTimeout, LighthouseUnreachable) as error:
+        if plan.checkpoint_dir and not console.is_open:
+            facts = Facts(script_name(plan), mode="replicas" if plan.replicas else "one_world")
+            record_failed_start(plan.checkpoint_dir, began_at, str(error), facts)
+        raise
 
 
 def _launch(plan: JobPlan, console: LaunchConsole) -> int:

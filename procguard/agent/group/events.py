@@ -87,7 +87,15 @@ class EventReporter:
         allowed = None if limit == UNLIMITED_RESTARTS else limit
         tag = f"{crc32(ascii((round_.nodes, round_.master_port)).encode()):08x}-"
         self._console.add(
-            Started(round_.number - 1, round_.restart_count, allowed, hosts, self._state.was_spare, tag)
+            Started(
+                round_.number - 1,
+                round_.restart_count,
+                allowed,
+                hosts,
+                self._state.was_spare,
+                tag,
+                round_.has_former_spare,
+            )
         )
 
     def running(self) -> None:
@@ -238,8 +246,8 @@ class EventReporter:
 
     def _report_absences(self, round_: Round) -> None:
         remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
-        if host := self._isolated_host(round_, remaining):
-            self._report_isolation(host)
+        if hosts := self._isolated_hosts(round_, remaining):
+            self._report_isolation(*hosts)
             return
         if round_.nodes[round_.group_rank].name not in remaining:  # this node is the one that was missing
             return
@@ -248,20 +256,24 @@ class EventReporter:
             if not absences.get(name, self._failure is None):
                 self._report_loss(name, f"{name} was lost: it did not rejoin the job")
 
-    def _isolated_host(self, round_: Round, remaining: set[str]) -> str:
+    def _isolated_hosts(self, round_: Round, remaining: set[str]) -> list[str]:
         """A lighthouse whose own node loses its network evicts all other nodes, which later reconnect."""
         contact, members = self._console.lighthouse, self._members
         stayed, evicted = members.keys() & remaining, members.keys() - remaining
-        if contact is None or contact.is_separate or len(stayed) != 1 or len(evicted) <= 1:
-            return ""
+        if contact is None or contact.is_separate or len(stayed) != 1:
+            return []
         # A spare can take the place of a node that reconnects a moment later.
         back, has_left = evicted & {*round_.new_nodes}, any(left for _, left in round_.absences)
-        return members[stayed.pop()] if back and back <= {*round_.reconnected} and not has_left else ""
+        if not back or back - {*round_.reconnected} or has_left:
+            return []
+        # With only two nodes, nothing shows on which side the network has failed.
+        return sorted(members.values()) if len(evicted) == 1 else [members[stayed.pop()]]
 
-    def _report_isolation(self, host: str) -> None:
-        failure, text = self._failure, f"{host} was cut off from all other nodes"
+    def _report_isolation(self, host: str, peer: str = "") -> None:
+        failure = self._failure
+        text = f"{host} and {peer} lost contact" if peer else f"{host} was cut off from all other nodes"
         is_cause = bool(failure and (failure.is_node_lost or self._has_lost_node or not self._has_cause))
-        self._console.add(Lost(text, failure.step if failure else None, host, is_cause))
+        self._console.add(Lost(text, failure.step if failure else None, host, is_cause, peer))
         self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
 
     def _interrupt(self, event: Interrupted) -> None:

@@ -54,7 +54,7 @@ from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvo
 from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
 from procguard.env import CHECKPOINT_DIR
-from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
+from procguard.errors import LighthouseUnreachable, NodeUnfit, RendezvousTimeout, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind
 from procguard.process.stop_signals import stop_signals
@@ -252,6 +252,8 @@ class GroupLoop:
         self._runner.output.end_round()
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
         self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
+        if isinstance(self._calls.error, (RendezvousTimeout, LighthouseUnreachable)):
+            self._console.start_error = outcome.text
         self._monitor.reporter.concluded(outcome, is_interrupted=is_interrupted)
 
     def _result(self, outcome: Outcome) -> RunResult:
@@ -404,6 +406,8 @@ class GroupLoop:
         if not isinstance(self._rendezvous, LighthouseRendezvous):
             return
         self._state.was_spare |= self._rendezvous.is_spare
+        if self._state.was_spare and self._console.recorder is not None:
+            self._console.recorder.stands_by(is_job_running=self._rendezvous.is_spare)
         step, snapshots = self._hangs.last_step, self._runner.snapshots
         if step is not None and 0 <= step < 1 << 63 and self._machine.phase is Phase.RUNNING:
             self._has_current_mirrors = True

@@ -487,4 +487,5 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
         new_nodes=tuple(n.name for n in formed.nodes if n.offer.last_round not in (None, previous)),
         senior_rank=seniority.index(max(seniority)),
         reconnected=tuple(n.name for n in formed.nodes if n.offer.last_round == 0 and n.offer.trained_rounds),
+        has_former_spare=any(n.offer.was_spare for n in formed.nodes),
     )

@@ -48,6 +48,8 @@ class Round(NamedTuple):
     """The group rank of the node that has trained for the most consecutive rounds."""
     reconnected: tuple[str, ...] = ()
     """The new nodes that were evicted while they trained, although their launchers kept running."""
+    has_former_spare: bool = False
+    """If set, the job has had an earlier round, even if a new lighthouse counts from 1 again."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""

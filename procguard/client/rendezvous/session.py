@@ -71,6 +71,7 @@ class NodeSession:
         self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
         self._store_request: StoreRequest | None = None
         self._store_serial = 0
+        self._was_spare = False
         self._store_send_at = inf
         self._report_timer = RetryTimer(RETRY_DELAY_MAX_S)
         self._silence_timeout_s = SILENCE_TIMEOUT_S
@@ -91,6 +92,13 @@ class NodeSession:
     def request_round(self, offer: NodeOffer | None, now: float) -> None:
         """Request to join the next round, or withdraw the request if ``offer`` is None."""
         self._change(now, offer=offer, finish=Finish.NOT_YET, failure="")
+        self._mark_spare()
+
+    def _mark_spare(self) -> None:
+        """The next report carries this, also to a new lighthouse that knows of no earlier round."""
+        self._was_spare |= self.is_spare
+        if self._was_spare and (offer := self._report.offer) is not None:
+            self._report = self._report._replace(offer=offer._replace(was_spare=True))
 
     def workers_failed(self, text: str, now: float, kind: CancelKind = CancelKind.WORKER_FAILED) -> None:
         self._change(now, failure=text or "no reason given", failure_kind=kind)
@@ -274,6 +282,7 @@ class NodeSession:
             self.rejection, self.first_rejected_at = None, inf
             self._report_timer.due_at = now + RETRY_DELAY_MAX_S
         self._report = self._report._replace(claim=claim)
+        self._mark_spare()
 
     # --- time
 

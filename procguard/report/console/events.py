@@ -19,6 +19,8 @@ class Started(NamedTuple):
     """Whether this node has missed the previous attempt, and so does not know why it ended."""
     tag: str = ""
     """The same on all nodes. It tells the attempt from those of other launches."""
+    has_former_spare: bool = False
+    """Whether any node has been a spare, so that even attempt 0 is not the launch's first."""
 
 
 class Stepped(NamedTuple):
@@ -60,12 +62,18 @@ class Lost(NamedTuple):
 
     Attributes:
         is_cause: Whether the loss explains that interruption. Otherwise, it is a further failure.
+        peer: The other end of a failed link, if either host may be at fault.
     """
 
     text: str
     step: int | None
     host: str
     is_cause: bool
+    peer: str = ""
+
+    @property
+    def hosts(self) -> list[str]:
+        return [self.host, self.peer] if self.peer else [self.host]
 
 
 class Diagnosed(NamedTuple):

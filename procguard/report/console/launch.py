@@ -52,6 +52,8 @@ class LaunchConsole:
         """Whether this node is exiting on its own, so that the job may continue."""
         self.has_peers = False
         """Whether the job can have other nodes."""
+        self.start_error = ""
+        """Why the rendezvous has failed."""
         self.step = self.failures = 0
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
@@ -63,6 +65,11 @@ class LaunchConsole:
         self._opening_remarks: list[str] = []
         self._opened_at: float | None = None
         self._summary: Summary | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the first line has been logged."""
+        return self._opened_at is not None
 
     def remark(self, text: str) -> None:
         """Add a sentence to the first line, or log it if no first line will follow."""
@@ -180,7 +187,13 @@ class LaunchConsole:
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
     match event:
         case Started():
-            recorder.started(event.attempt, event.hosts, was_spare=event.was_spare, tag=event.tag)
+            recorder.started(
+                event.attempt,
+                event.hosts,
+                was_spare=event.was_spare,
+                tag=event.tag,
+                has_former_spare=event.has_former_spare,
+            )
         case Stepped():
             recorder.stepped(event.step, event.idle_s, event.first_step)
         case Interrupted() if event.is_failure or event.hosts or event.is_cold_retry:
@@ -190,10 +203,10 @@ def _record(recorder: Recorder, event: GroupEvent | None) -> None:
             ending = described(kind, "", event.hosts, event.text)
             recorder.ended(ending._replace(seconds=event.undetected_s, cause=cause))
         case Lost() if event.is_cause:
-            origin = described(EventKind.FAILURE_ORIGIN, "", [event.host], event.text)
+            origin = described(EventKind.FAILURE_ORIGIN, "", event.hosts, event.text)
             recorder.ended(origin._replace(cause=EventCause.UNSEEN))
         case Lost():
-            loss = described(EventKind.FAILURE, "", [event.host], event.text)
+            loss = described(EventKind.FAILURE, "", event.hosts, event.text)
             recorder.ended(loss._replace(cause=EventCause.UNSEEN))
         case Diagnosed() if event.text:
             recorder.explain("", event.text, culprits=event.hosts)

@@ -24,6 +24,11 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
+def format_goodput(ratio: float) -> str:
+    """Round down, like ``percent`` in the pages' ``format.js``, so that no loss reads as 100 %."""
+    return f"{floor(1000 * ratio) / 10:.1f} %"
+
+
 def on_hosts(subject: str, hosts: Sequence[str]) -> str:
     return f"{subject} ({join_names(hosts)})" if hosts else subject
 
@@ -56,7 +61,7 @@ def last_line(
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
     figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
     if goodput is not None and step:
-        figures.append(f"{floor(1000 * goodput) / 10:.1f} % goodput")
+        figures.append(f"{format_goodput(goodput)} goodput")
     text = sentences(head, ", ".join(figures), *remarks)
     return Line(f"{text} Report: {printable(report)}" if report else text, verb == "Failed")
 

@@ -31,7 +31,7 @@ def account_of(
     incidents = [each for each in record.all_incidents if _is_listed(each, record)]
     state, reason = _state(record, idle_s, expects_steps)
     # The goodput includes a pause in progress. ``lost_s`` waits for its end, because a counter must not fall.
-    so_far = closed(record, record.outcome, record.updated_at) if record.pause else record
+    so_far = closed(record, record.outcome, record.updated_at) if record.pause or record.stalled_s else record
     return Account(
         job_id,
         record.updated_at,
@@ -72,6 +72,7 @@ def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[Ac
     unresolved = [each for each in record.incidents if each.back_s is None and _is_listed(each, record)]
     cause = _describe(unresolved[-1]) if unresolved else ""
     if record.outcome is not None:
+        cause = cause or record.start_error
         return AccountState[record.outcome.upper()], cause if record.outcome == "failed" else ""
     if record.first_commit_at is None:
         is_running = record.members and not expects_steps

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from math import floor
-
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
-from procguard.report.console.wording import counted, sentences
+from procguard.report.console.wording import counted, format_goodput, sentences
 from procguard.report.journal import STALL_STEPS
 from procguard.wire.account_messages import END, Account, AccountIncident, AccountState, Alert
 from procguard.wire.messages import clipped
@@ -96,7 +94,7 @@ def _end_alert(account: Account) -> Alert:
     head = f"Job {account.job_id} {outcome}{_at_step(account.step)}"
     figures = [counted(account.failures, "failure")] if account.failures else []
     if account.goodput is not None:
-        figures.append(f"{floor(1000 * account.goodput) / 10:.1f} % goodput")
+        figures.append(f"{format_goodput(account.goodput)} goodput")
     text = sentences(f"{head}: {account.reason}" if account.reason else head, ", ".join(figures))
     return Alert(END, f"job_{outcome}", clipped(text), account.job_id, account.step, account.failures)
 

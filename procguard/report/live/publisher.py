@@ -211,7 +211,7 @@ class Publisher:
                 recorder.mark_delivered(key)
         record = recorder.current() if recorder else LaunchRecord(updated_at=time.time())
         self._delivered |= dict.fromkeys(record.delivered)
-        record.outcome = outcome
+        record.outcome, record.start_error = outcome, self._console.start_error
         return record
 
     def _job_id(self) -> str:

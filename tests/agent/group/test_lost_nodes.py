@@ -197,3 +197,13 @@ def test_a_failed_warm_restart_keeps_its_cause_and_counts_if_a_rank_was_killed(n
     node.start("abc")
     (incident,) = node.console.recorder.current().incidents
     assert (incident.kind, incident.cause) == (kind, "the warm restart failed")
+
+
+@pytest.mark.parametrize(("seen", "evicted"), [(B_IS_LOST, "b"), (RoundCanceled("evicted"), "a")])
+def test_a_cut_between_the_only_two_nodes_names_both(node, seen, evicted):
+    node.console.lighthouse = Mock(is_separate=False)
+    node.cancel(RoundCanceled("c was lost: left", CancelKind.NODE_LEFT, "c"))
+    node.start("ab")
+    node.cancel(seen)
+    node.start("ab", new_nodes=(evicted,), reconnected=(evicted,))
+    assert node.failures() == [("a", "b", "a and b lost contact")]

@@ -1,0 +1,339 @@
+"""Stores a launch's record from a thread while this node is the *writer*, and takes over from a lost one."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from procguard.errors import UsageError
+from procguard.report import store
+from procguard.report.console.wording import event_line
+from procguard.report.journal import Journal
+from procguard.report.ledger import Ledger
+from procguard.report.node_events import EventReader, write_event
+from procguard.report.page import render_page
+from procguard.report.record import LaunchRecord, NodeEvent, Outcome
+from procguard.report.stand_in import StandIn, is_interrupted, is_same_attempt
+from procguard.report.totals import build_report
+from procguard.snapshots.storage.interface import Storage
+from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.system.text import printable
+from procguard.system.threads import start_thread
+
+_log = logging.getLogger(__name__)
+
+POLL_S = 0.4
+IN_USE_S = 30.0
+"""An unfinished record that is more recent than this may be that of a running job."""
+WRITE_S = 3.0
+"""The interval between writes while nothing but commits happens."""
+FINISH_TIMEOUT_S = 5.0
+WRITER_WAIT_S = 3.0
+"""How long an exiting node waits for the writer's final record, in order to print the same summary."""
+
+
+class RecordWriter:
+    """The storage's side of a ``Recorder``, which describes the arguments.
+
+    Attributes:
+        has_feed: whether the events come from a lighthouse. If so, ``is_answered`` is whether it responds,
+            and ``is_appointed`` whether it has made this node the writer.
+        final: the last stored record, once the launch has ended.
+        page: the path or URL of the report, once the launch has ended.
+    """
+
+    def __init__(self, ledger: Ledger, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
+        self.has_feed = self.is_answered = self.is_appointed = self.is_writing = False
+        self.final: LaunchRecord | None = None
+        self.page = ""
+        self._ledger, self._directory, self._is_writer = ledger, directory, is_writer
+        # A spare waits longer, because any node that has trained knows more.
+        self._stand_in, self._heir = StandIn(2 * WRITE_S), StandIn(5 * WRITE_S)
+        self._event_reader = EventReader()
+        self._sharing: threading.Thread | None = None
+        self._awaits_writer = self._has_warned = False
+        self._name, self._serial, self._written_at = "", 0, ledger.origin
+        self._earlier: dict[str, LaunchRecord | None] = {}
+        self._stop, self._finished = threading.Event(), threading.Event()
+        self._thread = start_thread("procguard-report", self._run)
+
+    def share(self, event: NodeEvent) -> None:
+        self._sharing = start_thread("procguard-report", self._share, event)
+
+    def finish(self, *, awaits_writer: bool) -> None:
+        self._awaits_writer = awaits_writer
+        self._stop.set()
+        if not self._finished.wait(FINISH_TIMEOUT_S):
+            self._warn(f"no response within {FINISH_TIMEOUT_S:g} s")
+        elif self._sharing is not None:
+            self._sharing.join(FINISH_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Wait out a lost writer. ``finish`` does not, because that would delay the last checkpoint."""
+        if self._finished.is_set():
+            self._thread.join(2 * WRITE_S + FINISH_TIMEOUT_S)
+
+    def amend_delivered(self) -> None:
+        if self.is_writing and self.final is not None:
+            start_thread("procguard-report", self._amend_final).join(FINISH_TIMEOUT_S)
+
+    def amend_facts(self) -> None:
+        if not self.is_writing or self.final is None or self.final.facts == self._ledger.facts:
+            return
+        storage = storage_at(locate(self._directory()), store.RETRY_S)
+        stored = store.read_launch(storage, self._name)
+        if stored is not None and stored.updated_at == self.final.updated_at:  # no node has continued it
+            self.final = replace(self.final, facts=self._ledger.facts)
+            names = [name for name in store.launch_names(storage) if name != self._name]
+            report = build_report(self._directory(), [*map(self._earlier.get, names), self.final])
+            storage.put(store.page_name(storage), render_page(report).encode())
+            self._amend_final()
+
+    def _run(self) -> None:
+        try:
+            self._keep_writing()
+        finally:
+            self._finished.set()
+        with suppress(OSError, ValueError, UsageError):
+            self._ensure_end_is_stored()
+
+    def _keep_writing(self) -> None:
+        written, due_at, is_last = None, 0.0, False
+        while not is_last:
+            is_last = self._stop.wait(POLL_S)
+            directory, journal = self._directory(), self._ledger.journal
+            cursor = journal.cursor
+            writes = self.is_appointed or self._is_writer()
+            # A successor needs the step time to account for the steps after the last write.
+            state = (
+                (directory, writes, journal),
+                cursor,
+                journal.record.timed_steps > 0,
+                self._ledger.delivered,
+            )
+            has_record = directory and (cursor[0] or self._ledger.is_orphaned)
+            if has_record and (is_last or state != written or time.monotonic() >= due_at):
+                if written is None or written[0] != state[0]:
+                    self._name = ""
+                written, due_at = state, time.monotonic() + WRITE_S
+                try:
+                    writes = self._store(directory, writes, is_last)
+                except (OSError, ValueError, UsageError) as error:
+                    self._warn(getattr(error, "strerror", "") or str(error))
+                self.is_writing = writes
+            elif not has_record:
+                self.is_writing = writes
+
+    def _share(self, event: NodeEvent) -> None:
+        with suppress(OSError, ValueError, UsageError):  # the writer warns of a failing directory
+            write_event(storage_at(locate(self._directory()), store.RETRY_S), event)
+
+    def _read_node_events(self, storage: Storage, *, prunes: bool) -> None:
+        # A preempted job has no time to read the departures of all its nodes.
+        events = self._event_reader.read(
+            storage,
+            self._ledger.journal.record.began_at,
+            only_failures=self._ledger.outcome == "stopped",
+            prunes=prunes,
+        )
+        # Nodes that share this host cannot be told apart, so one's departure must not excuse another's loss.
+        own = "departure", (socket.gethostname(),)
+        with self._ledger.lock:
+            self._ledger.node_events.extend(each for each in events if (each.kind, each.hosts) != own)
+            self._ledger.add_node_events(self._ledger.journal.record, is_final=False)
+
+    def _amend_final(self) -> None:
+        assert self.final is not None
+        self._serial += 1
+        record = replace(self.final, serial=self._serial, delivered=self._ledger.delivered)
+        try:
+            store.write_launch(storage_at(locate(self._directory()), store.RETRY_S), self._name, record)
+        except (OSError, ValueError, UsageError) as error:
+            self._warn(getattr(error, "strerror", "") or str(error))
+
+    def _store(self, directory: str, writes: bool, is_last: bool) -> bool:
+        """Return whether this node is the writer, which the stored record can overrule."""
+        location = locate(directory)
+        if is_last and self._serial and isinstance(location, Path) and not location.is_dir():
+            return writes  # the script has removed its checkpoints
+        storage = storage_at(location, store.RETRY_S)
+        if (
+            is_last
+            and self.has_feed
+            and not (writes or self.is_answered)
+            and self._ledger.outcome == "finished"
+        ):
+            # The lighthouse is gone, and its host may have been lost too late for a takeover.
+            writes = self._find_launch(storage) != "finished"
+        elif not (self._name or self._ledger.is_orphaned):
+            self._find_launch(storage)
+        is_standing_in = not writes
+        if self._ledger.is_orphaned:
+            writes = self._inherits(storage)
+        elif not self.has_feed:
+            writes = self._is_still_writer(storage) if writes else self._stands_in(storage)
+        if not self._name:
+            return writes
+        if writes or self._ledger.journal.record.pause is not None:
+            self._read_node_events(storage, prunes=writes)
+        page = store.page_name(storage) if is_last else ""
+        if writes:
+            self._write(storage, directory, page, is_standing_in=is_standing_in)
+        if is_last:
+            self.page = str(location / page)
+        if is_last and not writes and self._awaits_writer:
+            self.final = self._await_final_record(storage)
+        return writes
+
+    def _write(self, storage: Storage, directory: str, page: str, *, is_standing_in: bool) -> None:
+        """Only the last write has a ``page``."""
+        record = self._ledger.current()
+        record.serial, record.outcome = self._serial + 1, self._ledger.outcome
+        store.write_launch(storage, self._name, record)
+        for lease in self._stand_in, self._heir:
+            lease.wrote(record if is_standing_in else None)
+        self._serial, self._written_at = self._serial + 1, time.monotonic()
+        if self._serial == 1:
+            store.prune(storage)
+        # Earlier launches are read in advance, because a preempted job has little time to exit.
+        names = [name for name in store.launch_names(storage) if name != self._name]
+        for name in {*names} - self._earlier.keys():
+            self._earlier[name] = store.read_launch(storage, name)
+        if page:
+            self.final = record
+            report = build_report(directory, [*map(self._earlier.get, names), record])
+            storage.put(page, render_page(report).encode())
+
+    def _is_still_writer(self, storage: Storage) -> bool:
+        """While this node was frozen, another one may have continued the record, or recorded its end."""
+        was_frozen = self._name and time.monotonic() - self._written_at > 2 * WRITE_S
+        stored = store.read_launch(storage, self._name) if was_frozen else None
+        if stored is None or stored.serial <= self._serial:
+            return True
+        if stored.outcome is None:
+            self._serial = stored.serial  # otherwise that copy would hide the next one
+        return stored.outcome is None
+
+    def _stands_in(self, storage: Storage) -> bool:
+        """Follow the stored record during an interruption, and return whether to continue it."""
+        if not (self.is_writing or is_interrupted(self._ledger.journal.record, self._ledger.now())):
+            return False
+        name, stored = store.newest_launch(storage)
+        if stored is None or not is_same_attempt(self._ledger.journal.record, stored):
+            return False
+        is_leaving = self._ledger.signaled_at is not None or self._stop.is_set()
+        awaits_round = not (self._ledger.journal.record.members or is_leaving)
+        writes = self._stand_in.should_write(stored, time.monotonic(), awaits_round=awaits_round)
+        with self._ledger.lock:
+            if writes and not self.is_writing:
+                self._ledger.journal.merge(stored)
+            if writes:
+                self._name, self._serial = name, stored.serial
+                self._adopt(stored)
+            else:
+                self._ledger.journal.record.facts = stored.facts
+                self._ledger.add_delivered(stored.delivered)
+        return writes
+
+    def _inherits(self, storage: Storage) -> bool:
+        """Return whether this spare continues the record, because no node that trained is left to do so."""
+        ledger, (name, stored) = self._ledger, store.newest_launch(storage)
+        if stored is None or not stored.attempt or stored.updated_at < ledger.began_at - IN_USE_S:
+            return False
+        writes, loss = self._heir.should_write(stored, time.monotonic()), ""
+        with ledger.lock:
+            if not ledger.is_orphaned:  # a round has formed during the read
+                return False
+            if writes and not ledger.journal.is_inherited:
+                ledger.journal = Journal(uuid4().hex)
+                loss = ledger.journal.inherit(stored, ledger.now())
+                ledger.previous_step = stored.previous_step
+                ledger.add_delivered(stored.delivered)
+            elif not writes and ledger.journal.is_inherited:
+                ledger.journal = Journal(uuid4().hex)
+        if writes:
+            self._name, self._serial = name, stored.serial
+        if loss:
+            _log.warning("%s", event_line(stored.step, loss).text)
+        return writes
+
+    def _ensure_end_is_stored(self) -> None:
+        """Store the end if the writer was lost so recently that no node has replaced it."""
+        ledger = self._ledger
+        has_ended = ledger.outcome == "stopped" or self._awaits_writer
+        if self.has_feed or self.is_writing or self.final or not (self.page and has_ended):
+            return
+        directory, stopped_at = self._directory(), ledger.signaled_at or ledger.ended_at or 0.0
+        storage, first = storage_at(locate(directory), store.RETRY_S), None
+        while True:
+            name, stored = store.newest_launch(storage)
+            if stored is None or stored.outcome or not is_same_attempt(ledger.journal.record, stored):
+                return
+            first = first or stored
+            if stored.updated_at >= stopped_at or stored.updated_at != first.updated_at:  # it has a writer
+                return
+            if self._stand_in.should_write(stored, time.monotonic()):
+                break
+            time.sleep(POLL_S / 4)
+        with ledger.lock:
+            ledger.journal.merge(stored)
+            self._adopt(stored)
+        self._name, self._serial = name, stored.serial
+        self._write(storage, directory, store.page_name(storage), is_standing_in=True)
+
+    def _adopt(self, stored: LaunchRecord) -> None:
+        """Take what only the previous writer knew. Call this with the lock held."""
+        own = self._ledger.journal.record
+        own.facts, own.warnings, own.launched_at = stored.facts, stored.warnings, stored.launched_at
+        self._ledger.add_delivered(stored.delivered)
+
+    def _await_final_record(self, storage: Storage) -> LaunchRecord | None:
+        deadline = time.monotonic() + WRITER_WAIT_S
+        while time.monotonic() < deadline:
+            for name in store.launch_names(storage)[-1:]:
+                stored = store.read_launch(storage, name)
+                if (
+                    stored
+                    and stored.outcome == self._ledger.outcome
+                    and stored.updated_at >= self._ledger.began_at
+                ):
+                    return stored
+            time.sleep(POLL_S / 4)
+        return None
+
+    def _find_launch(self, storage: Storage) -> Outcome | None:
+        """Choose the name under which to store this launch, if any, and return its stored outcome."""
+        names = store.launch_names(storage)
+        stored = store.read_launch(storage, names[-1]) if names else None
+        self._name, self._serial = store.next_name(names), 0
+        if stored is None:
+            return None
+        outcome = stored.outcome
+        with self._ledger.lock:
+            is_own = self._ledger.journal.merge(stored)
+            if is_own:
+                self._adopt(stored)
+            has_trained = self._ledger.journal.record.first_commit_at is not None
+        previous: LaunchRecord | None = stored
+        if is_own or stored.updated_at >= self._ledger.began_at:  # the writer's node may have started sooner
+            previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None
+        if is_own:
+            self._name, self._serial = names[-1], stored.serial
+        elif outcome is None and self._ledger.now() - stored.updated_at < IN_USE_S and not has_trained:
+            self._name = ""  # a launch that is rejected, because the directory is in use, must not change it
+        if previous is not None:
+            self._ledger.previous_step = previous.interrupted_step
+        return outcome if is_own else None
+
+    def _warn(self, problem: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", printable(f"Cannot write the job's report to {self._directory()}: {problem}"))
