@@ -335,6 +335,8 @@ class Recorder:
                 job_id, self._token, *self._ledger.journal.cursor, now - self._ledger.origin, *roles, notes
             )
         is_serving = request.is_writer and not self._is_external
+        if is_serving:  # the job can finish before this node's new lighthouse has answered
+            self._ledger.server = self._token, clipped(socket.gethostname())
         return request._replace(lighthouse_host=clipped(socket.gethostname()) if is_serving else "")
 
     def _receive(self, answer: FeedAnswer | None) -> None:
