@@ -31,6 +31,8 @@ from procguard.wire.codec import WIRE, Codec
 from procguard.wire.messages import Beacon, HelloWanted, Incarnation, Participant, Token
 from tests.harness.process import REPOSITORY
 
+pytestmark = pytest.mark.slow
+
 SEED = 1
 INPUTS = 24_000
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.harness.ports import reserve_ports
 
+pytestmark = pytest.mark.slow
+
 
 def console_of(job, script, *options):
     launcher = job.launch(script, f"--master-port={reserve_ports()}", *options)

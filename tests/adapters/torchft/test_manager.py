@@ -28,6 +28,8 @@ from tests.harness.ports import reserve_ports
 from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse
 
+pytestmark = pytest.mark.slow
+
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
 LONG = timedelta(seconds=60)

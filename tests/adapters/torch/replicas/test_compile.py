@@ -8,6 +8,8 @@ torch = pytest.importorskip("torch")
 
 from procguard.adapters.torch import DistributedDataParallel  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 LAYERS, WIDTH = 3, 512
 """Each layer fills a bucket of 1 MiB."""
 

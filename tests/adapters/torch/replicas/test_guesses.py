@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader  # noqa: E402
 from procguard.adapters.torch import prepare  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 EPOCHS, BATCHES = 4, 3
 STEPS = EPOCHS * BATCHES
 

@@ -24,6 +24,8 @@ from procguard.errors import CollectiveMismatch, UsageError  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 BACKENDS = pytest.mark.parametrize(
     ("group", "make_ones"), [(ProcessGroupGloo, torch.ones), (RingProcessGroup, np.ones)]
 )

@@ -24,6 +24,8 @@ from procguard.adapters.torch.replicas.wrappers import discovered_state  # noqa:
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def start():

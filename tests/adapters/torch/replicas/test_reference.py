@@ -79,7 +79,6 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
 
 
 @pytest.mark.sample(1)
-@pytest.mark.core
 @pytest.mark.parametrize(
     ("mode", "ranks", "micro_batches_per_step", "per_token_loss", "asynchronous"),
     [
