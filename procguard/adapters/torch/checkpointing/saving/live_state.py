@@ -117,7 +117,8 @@ class LiveState:
 
     def capture(self, step: int, serial: int) -> CapturedState:
         """Collective. ``serial`` makes the snapshot's name unique, because a job can reach a step twice."""
-        return self._capture(step, serial, partial(gather_unless_equal, self._ranks))
+        gather = _gather_unless_empty if self._replication is None else gather_unless_equal
+        return self._capture(step, serial, partial(gather, self._ranks))
 
     def capture_final(self, step: int, serial: int, *, waits_for_ranks: bool) -> CapturedState:
         """Like ``capture``, but if the ranks cannot compare their tensors, the last comparison applies."""
@@ -230,6 +231,12 @@ class LiveState:
             needs_every_rank=labels.needs_every_rank,
         )
         return index, end
+
+
+def _gather_unless_empty(ranks: RankGroup, value: _Outcome) -> list[Any]:
+    """Without digests to compare, one flag is enough, and takes far fewer messages."""
+    (has_problem,) = ranks.begin_any([any(value)])()
+    return ranks.gather(value) if has_problem else [value] * ranks.size
 
 
 def error_text(error: Exception) -> str:
