@@ -75,6 +75,8 @@ class RankGroup:
 
         They travel as one number, because Gloo passes each of a few numbers around its ring separately.
         """
+        if self._group is None:
+            return partial(list, flags)
         bits = sum(1 << index for index, flag in enumerate(flags) if flag)
         wait = self._begin_all_reduce([bits], dist.ReduceOp.BOR)
 
