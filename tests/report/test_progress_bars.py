@@ -28,6 +28,7 @@ def test_a_file_gets_a_newline_only_if_it_lacks_one(tmp_path, before):
 
 
 @pytest.mark.parametrize("has_bar", [False, True])
+@pytest.mark.integration
 def test_a_pipe_gets_a_newline_only_if_a_worker_draws_on_it(tmp_path, monkeypatch, has_bar):
     tqdm = pytest.importorskip("tqdm").tqdm
     monkeypatch.setattr(tqdm, "monitor_interval", 0)

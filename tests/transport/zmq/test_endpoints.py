@@ -754,6 +754,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
     wire = [
         f"wire.{part}"
         for part in (
+            "account_messages",
             "check_messages",
             "diagnosis_messages",
             "feed_messages",

@@ -36,7 +36,10 @@ from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import assert_equals_reference
 from tests.adapters.torch.checkpointing.test_one_process import Box, Crash, assert_same, crash_at, train
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)"),
+]
 APIS = pytest.mark.parametrize("api", ["prepare", "Checkpointer"])
 
 

@@ -31,7 +31,10 @@ from procguard.snapshots.slots import snapshots_in
 from procguard.system.page_writes import PageWrites
 from tests.adapters.torch.checkpointing.runs import exported
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)"),
+]
 
 WIDTH = 600
 
