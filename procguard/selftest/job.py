@@ -39,6 +39,10 @@ class JobFailed(ProcGuardError):
     """A job has exited unexpectedly, has diverged, or has run out of time."""
 
 
+class OutOfTime(JobFailed):
+    """A job was still running at its deadline."""
+
+
 class Job:
     def __init__(self, directory: Path, deadline: float) -> None:
         self._directory, self._deadline = directory, deadline
@@ -95,7 +99,7 @@ class Job:
             if code is not None:
                 raise JobFailed(f"the job {describe_exit(code)}")
             if time.monotonic() > deadline:
-                raise JobFailed("the job ran out of time; on a busy machine, raise --timeout")
+                raise OutOfTime("the job ran out of time; on a busy machine, raise --timeout")
             time.sleep(POLL_S)
 
     def wait_for_exit(self, code: int) -> None:

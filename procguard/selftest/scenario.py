@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from procguard.exit_codes import STOPPED
-from procguard.selftest.job import Job, JobFailed
+from procguard.selftest.job import Job, JobFailed, OutOfTime
 from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Plan
 from procguard.selftest.results import FREEZE, KILL, KILL_ALL, PREEMPTION, Fault, Row, judge_cost, judge_fault
 
@@ -41,10 +41,12 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
         with plain.training(plan):
             plain.wait_for_exit(0)
     except JobFailed as error:
-        if any(each.phase for each in plain.commits):
-            yield Row(PLAIN, "compiled", "skipped", f"torch.compile fails without ProcGuard: {error}")
-        else:
+        if not any(each.phase for each in plain.commits):
             yield Row(PLAIN, "eager", "failed", str(error))
+        elif isinstance(error, OutOfTime):
+            yield Row(PLAIN, "compiled", "skipped", str(error))
+        else:
+            yield Row(PLAIN, "compiled", "skipped", f"torch.compile fails without ProcGuard: {error}")
         plan = replace(plan, compile_backend="none")
     for trial in trials:
         trial.resume_and_measure(plan)

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import time
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -47,6 +48,17 @@ def test_costs_are_relative_to_plain_pytorch():
     expected = "step 1.50x (300 ms), memory 1.10x (11 MiB), weights match"
     assert judge_cost(WORLD, "eager", own, plain)[2:] == ("ok", expected)
     assert judge_cost(WORLD, "compiled", own, plain).status == "skipped"
+
+
+@pytest.mark.parametrize(
+    ("error", "detail"),
+    [(job.OutOfTime("why"), "why"), (job.JobFailed("why"), "torch.compile fails without ProcGuard: why")],
+)
+def test_a_slow_reference_is_not_reported_as_a_broken_compiler(error, detail):
+    plain = MagicMock(spec=job.Job, commits=commits([9], phase="eager"))
+    plain.last_step.return_value, plain.wait_for_exit.side_effect = 9, error
+    *_, row = run_scenario({PLAIN: plain}, Plan(PLAIN, Machine({}, [], None), "", "inductor"), print)
+    assert row == (PLAIN, "compiled", "skipped", detail)
 
 
 def test_storage_must_be_writable_and_create_exclusively_and_is_left_as_it_was(tmp_path, monkeypatch):
