@@ -138,6 +138,11 @@ class TestForming:
             f"Quorum {scenario.job().quorum.quorum_id} of job train: 2 replicas (a, b)"
         ]
 
+    def test_the_log_line_of_a_single_replica_uses_the_singular(self) -> None:
+        scenario = scenario_of("a")
+        scenario.request_quorum("a")
+        assert any(each.text.endswith("1 replica (a)") for each in scenario.effects if isinstance(each, Log))
+
     def test_the_log_line_of_a_large_quorum_truncates_the_member_list(self) -> None:
         names = [f"m{number:02d}" for number in range(60)]
         scenario = scenario_of(*names)

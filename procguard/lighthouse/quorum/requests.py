@@ -388,9 +388,8 @@ class QuorumRequests:
         job.shrink_only = any(participant.shrink_only for participant in quorum.participants)
         job.incidents.record_quorum(quorum, now)
         if is_new:
-            text = (
-                f"Quorum {quorum.quorum_id} of job {job.job_id}: {len(names)} replicas ({join_names(names)})"
-            )
+            size = "1 replica" if len(names) == 1 else f"{len(names)} replicas"
+            text = f"Quorum {quorum.quorum_id} of job {job.job_id}: {size} ({join_names(names)})"
             self._outbox.log(text, job.job_id)
         divergence = divergence_among(quorum.participants)
         if divergence is not None and divergence != job.divergence:
