@@ -405,30 +405,33 @@ class Job:
                 self.feed(now).add(FeedEvent(EventKind.JOIN, step, name, hosts, str(incarnation)), now)
         self.feed(now).add(FeedEvent(EventKind.QUORUM, step), now)
 
+    def _is_in_last_quorum(self, member: Member) -> bool:
+        if member.answer is not self.health.quorum:
+            return False
+        if member.answer is not None:
+            return True
+        # This lighthouse has formed no quorum yet, so the job still trains in that of its predecessor.
+        restored = self.last_quorum.members if self.last_quorum else ()
+        return (member.replica_id, member.incarnation) in restored
+
     def record_step(self, member: Member, step: int, now: float) -> None:
         """Record a member's step as job progress, but only if the member is in the last quorum."""
         progress = self.health.progress
-        if (step <= progress.step and progress.has_started) or member.answer is not self.health.quorum:
+        if (step <= progress.step and progress.has_started) or not self._is_in_last_quorum(member):
             return
-        if member.answer is not None:
+        if progress.has_started:
             self._record_commit(step, now)
-        elif (
-            self.last_quorum is not None
-            and (member.replica_id, member.incarnation) in self.last_quorum.members
-        ):
-            if progress.has_started:
-                self._record_commit(step, now)
-            else:
-                progress.resume(step, len(self.last_quorum.members), now)
+        elif member.answer is None and self.last_quorum is not None:
+            progress.resume(step, len(self.last_quorum.members), now)
 
     def record_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health statistics after a member has failed or left."""
         progress, quarantine = self.health.progress, member.health.quarantine
         if quarantine is not None:
             quarantine.incident.ended_at = now
-        elif member.answer is not None and member.answer is self.health.quorum:
+        elif self._is_in_last_quorum(member):
             if notice.left_in_good_order:
-                self._record_commit(notice.step, now)
+                self.record_step(member, notice.step, now)
             if notice.left_in_good_order and notice.cause.leave_reason is not LeaveReason.FAILED:
                 progress.replica_left()
             else:

@@ -10,7 +10,7 @@ import pytest
 
 from procguard.lighthouse.health.progress import HISTORY_MAX, History
 from procguard.wire.codec import decode, encode
-from procguard.wire.messages import Phase
+from procguard.wire.messages import LeaveReason, Phase
 from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 from tests.lighthouse.health.training_job import TrainingJob
 
@@ -108,6 +108,17 @@ def test_a_restarted_lighthouse_reports_a_stall_if_the_job_commits_no_new_step()
     job.restart()
     job.advance(6.0)
     assert (job.health.state, job.health.step, job.health.commit_age_s) == (HealthState.STALLED, 3, None)
+
+
+def test_a_restarted_lighthouse_learns_the_last_step_from_a_departure():
+    """The job keeps its cached quorum, and finishes before its next heartbeat."""
+    job = TrainingJob("ab")
+    job.commit(3)
+    job.restart()
+    job.advance(1.0)
+    for name in "ab":
+        job.leave(name, 4, LeaveReason.FINISHED)
+    assert (job.health.state, job.health.step) == (HealthState.FINISHED, 4)
 
 
 def test_a_replica_that_loads_its_state_slowly_is_awaited_and_the_job_is_degraded_not_stalled():
