@@ -346,6 +346,8 @@ class Recorder:
         if answer is not None:
             with self._ledger.lock:
                 self._ledger.journal.receive(answer, self._ledger.began_at + answer.uptime_s)
+                if answer.events:  # the console prints each incident once, so it must be correct by then
+                    self._ledger.add_node_events(self._ledger.journal.record, is_final=False)
                 self._ledger.server = answer.server or self._ledger.server
                 for key in answer.noted:
                     self._notes.pop(key, None)

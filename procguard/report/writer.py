@@ -182,7 +182,9 @@ class RecordWriter:
             writes = self._is_still_writer(storage) if writes else self._stands_in(storage)
         if not self._name:
             return writes
-        if writes or self._ledger.journal.record.pause is not None:
+        # The next lighthouse will take the nodes that leave in the meantime for lost.
+        awaits_lighthouse = self.has_feed and not (self.is_answered or is_last)
+        if writes or awaits_lighthouse or self._ledger.journal.record.pause is not None:
             self._read_node_events(storage, prunes=writes)
         page = store.page_name(storage) if is_last else ""
         if writes:
