@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 
 HEADROOM_FRACTION = 0.1
 """The fraction of the machine's memory, and of each cgroup limit, that snapshots must leave free."""
+_ANONYMOUS_KIB = re.compile(rb"\nRssAnon:\s*(\d+)")
 _CGROUP_FILES = {
     "": (("memory.max", "memory.high"), "memory.current", ("active_file", "inactive_file")),
     "memory": (
@@ -50,7 +52,10 @@ def below_peak_bytes(root: Path = Path("/")) -> int:
 
 def anonymous_bytes(pid: int) -> int:
     """Return the resident memory of a process, without mapped files and shared memory such as snapshots."""
-    return _read_stats(Path(f"/proc/{pid}/status")).get("RssAnon", 0) << 10
+    # The launcher calls this many times per second, which is too often to parse the whole file.
+    with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
+        found = _ANONYMOUS_KIB.search(file.read())
+    return int(found[1]) << 10 if found else 0
 
 
 def peak_file(socket_path: str, pid: int) -> Path:

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 
 from procguard.snapshots.memory import anonymous_bytes, peak_file
 from procguard.system.threads import start_thread
@@ -18,6 +17,8 @@ from procguard.system.threads import start_thread
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 10.0
 PAUSE_FRACTION = 0.01
 """Samples become rarer with time, because memory peaks while a model loads and in the first steps."""
+GROWTH_BYTES_MIN = 1 << 20
+"""A write costs far more than a sample, and a training process often grows by a few pages."""
 
 
 class MemoryPeaks:
@@ -25,7 +26,8 @@ class MemoryPeaks:
 
     def __init__(self, pids: Callable[[], Iterable[int]], socket_path: Callable[[], str]) -> None:
         self._pids, self._socket_path = pids, socket_path
-        self._peaks: dict[Path, int] = {}
+        self._peaks: dict[tuple[str, int], int] = {}
+        """The stored peaks, by socket path and process ID."""
         self._began_at, self._is_closed = time.monotonic(), False
         self._wakeup = threading.Event()
         self._thread = start_thread("procguard-memory", self._run)
@@ -43,20 +45,22 @@ class MemoryPeaks:
     def _run(self) -> None:
         while not self._is_closed:
             if socket_path := self._socket_path():
-                self._sample({peak_file(socket_path, pid): pid for pid in self._pids()})
+                self._sample({(socket_path, pid) for pid in self._pids()})
             pause_s = PAUSE_FRACTION * (time.monotonic() - self._began_at)
             self._wakeup.wait(min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX))
             self._wakeup.clear()
 
-    def _sample(self, pids: dict[Path, int]) -> None:
-        for file in self._peaks.keys() - pids.keys():
-            del self._peaks[file]
+    def _sample(self, workers: set[tuple[str, int]]) -> None:
+        for socket_path, pid in self._peaks.keys() - workers:
+            del self._peaks[socket_path, pid]
             with suppress(OSError):
-                file.unlink()
-        for file, pid in pids.items():
+                peak_file(socket_path, pid).unlink()
+        for socket_path, pid in workers:
             with suppress(OSError):  # the worker has exited, or will use the kernel's peak
-                if (used := anonymous_bytes(pid)) > self._peaks.get(file, 0):
+                used = anonymous_bytes(pid)
+                if used - self._peaks.get((socket_path, pid), 0) >= GROWTH_BYTES_MIN:
+                    file = peak_file(socket_path, pid)
                     temporary = file.with_suffix(".new")
                     temporary.write_text(str(used))
                     temporary.replace(file)
-                    self._peaks[file] = used
+                    self._peaks[socket_path, pid] = used
