@@ -17,6 +17,8 @@ from functools import cache, lru_cache
 from math import prod
 from typing import Any, BinaryIO, NamedTuple
 
+from msgspec import msgpack
+
 from procguard.snapshots.format import Chunk, KeyPath, Part, TensorNode, leaves, skeleton
 
 METADATA = ".metadata"
@@ -80,13 +82,38 @@ def write_metadata(
     return checksums
 
 
+class _FirstChunks:
+    """Remembers where each tensor begins, because an entry of a later part may refer to any of them.
+
+    The lists are compressed, because every rank has tensors of its own, such as the optimizer's counters.
+    """
+
+    def __init__(self) -> None:
+        self._by_rank: dict[int, bytes] = {}
+
+    def add(self, part: Part) -> None:
+        rows = [
+            (each.key, each.group, each.file, each.record) for each in part.chunks if not any(each.offsets)
+        ]
+        self._by_rank[part.rank] = zlib.compress(msgpack.encode(rows))
+
+    def find(self, tensors: set[tuple[str, int]]) -> dict[tuple[str, int], tuple[str, tuple[int, int]]]:
+        """Return the data file and the ``Chunk.record`` of each tensor, given its key and group."""
+        found = {}
+        for rank, rows in self._by_rank.items():
+            for key, group, file, (start, length) in msgpack.decode(zlib.decompress(rows)):
+                if (key, group) in tensors:
+                    found[key, group] = data_file(rank, file), (start, length)
+        return found
+
+
 def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
     """Yield the name of a file and its next bytes."""
     paths: dict[str, KeyPath] = {}
     nodes: dict[str, TensorNode] = {}
     boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
     aliases: dict[str, TensorNode] = {}  # entries that refer to the unsharded tensor of an earlier entry
-    records: dict[tuple[str, int], tuple[str, tuple[int, int]]] = {}
+    first_chunks = _FirstChunks()
     position = 0
     yield (
         METADATA,
@@ -107,10 +134,9 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
                 yield NON_TENSOR_FILE, record.getvalue()
                 yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (position, record.tell()))
                 position += record.tell()
+        first_chunks.add(part)
         items = []
         for chunk in part.chunks:
-            if not any(chunk.offsets):
-                records[chunk.key, chunk.group] = data_file(part.rank, chunk.file), chunk.record
             held, offsets = boxes.get((chunk.key, chunk.group)), _size(chunk.offsets)
             if held is not None and offsets not in held:
                 held[offsets] = _box(chunk.offsets, chunk.sizes)
@@ -118,6 +144,7 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
                     _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
                 )
         yield METADATA, b"".join(items)
+    records = first_chunks.find({(each.key, each.group) for each in aliases.values()})
     for key, alias in aliases.items():
         origin = (0,) * len(alias.shape)
         nodes[key], boxes[key, alias.group] = alias, {_size(origin): _box(origin, tuple(alias.shape))}

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import threading
+import tracemalloc
 import zlib
 from contextlib import closing
 from itertools import pairwise, product
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from benchmarks.many_ranks import first_rank_operations, part_of
 from procguard.errors import CheckpointError
-from procguard.snapshots import activity, summaries
+from procguard.snapshots import activity, dcp_files, summaries
 from procguard.snapshots import directory as directory_module
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Part
@@ -131,6 +132,28 @@ def test_the_complete_command_adds_the_files_that_a_small_checkpoint_would_have(
         assert content == (small.dir_of(1) / name).read_bytes()
     directory.storage.put(f"{directory.place_of(1)}/.metadata", b"changed")
     assert ".metadata does not match" in run("verify", place, code=1).stdout
+
+
+def test_dcp_metadata_takes_little_memory_for_the_tensors_that_each_rank_has_to_itself(tmp_path):
+    def counters_of(rank):
+        part = part_of(rank, 64, 50)
+        return replace(part, chunks=tuple(each for each in part.chunks if not each.sizes))
+
+    parts, used = [counters_of(rank) for rank in range(64)], []
+
+    def measured():
+        yield from parts[:2]
+        tracemalloc.start()
+        try:
+            for part in parts[2:]:
+                yield part
+                used.append(tracemalloc.get_traced_memory()[0])
+        finally:
+            tracemalloc.stop()
+
+    dcp_files.write_metadata(measured(), lambda name: (tmp_path / name).open("wb"), lambda: None)
+    bytes_per_counter = (used[-1] - used[-41]) / (40 * 50)
+    assert bytes_per_counter < 50
 
 
 def test_a_completion_that_fails_leaves_the_checkpoint_as_it_was(tmp_path, large):
