@@ -13,7 +13,7 @@ from hashlib import shake_256
 
 WORD_BYTES = 8
 ROW_BYTES = 4 << 10
-BLOCK_ROWS = 64
+BLOCK_ROWS = 128
 """Rows are summed in blocks of this size, which fit in the CPU cache."""
 HALF_BITS = 32
 WEIGHTS = shake_256(b"procguard state checksum").digest(2 * ROW_BYTES)
@@ -34,12 +34,12 @@ def row_and_column_sums(memory: memoryview, weights: bytes = b"") -> bytes:
     of_words, of_halves = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)
     for start in range(0, rows, BLOCK_ROWS):
         piece = words[start : start + BLOCK_ROWS]
-        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
-        of_columns += numpy.add.reduce(piece, axis=0)
-        if weights:
+        if weights:  # first, so that the multiplications overlap with the wait for memory
             its_sums = weighted[start : start + BLOCK_ROWS]
             its_sums += numpy.einsum("ij,j->i", piece, of_words)
             its_sums += numpy.einsum(
                 "ij,j->i", numpy.right_shift(piece, HALF_BITS, out=halves[: len(piece)]), of_halves
             )
+        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
+        of_columns += numpy.add.reduce(piece, axis=0)
     return b"".join((weighted.tobytes(), of_rows.tobytes(), of_columns.tobytes(), tail))

@@ -16,11 +16,9 @@ import torch
 from procguard.adapters.torch import internals
 from procguard.arrays.device_sums import device_sums
 from procguard.arrays.dtensors import local
-from procguard.arrays.sums import HALF_BITS, ROW_BYTES, WEIGHTS, WORD_BYTES
+from procguard.arrays.sums import BLOCK_ROWS, HALF_BITS, ROW_BYTES, WEIGHTS, WORD_BYTES
 
 DIGEST_BYTES = 16
-BLOCK_ROWS = 128
-"""A block of rows stays in the CPU cache while it is read twice."""
 UPLOADED_BYTES = 8192 * ROW_BYTES
 JOINED_BYTES_MAX = 8 << 20
 """Smaller tensors are concatenated, because each digest costs a dozen operations."""

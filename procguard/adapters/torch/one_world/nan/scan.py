@@ -98,7 +98,7 @@ def _is_readable(tensor: torch.Tensor) -> bool:
 
 
 def _values(tensor: torch.Tensor) -> torch.Tensor:
-    data: torch.Tensor = local(tensor.detach())
+    data: torch.Tensor = local(tensor).detach()
     return torch.view_as_real(data.resolve_conj()) if data.is_complex() else data
 
 
