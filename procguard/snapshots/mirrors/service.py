@@ -57,6 +57,8 @@ class MirrorService:
         self._servers: dict[str, socket.socket] = {}
         self._admitted = threading.Semaphore(CONNECTIONS_MAX)
         self._session: _Session | None = None
+        self._changed = threading.Condition()
+        """Notified when a node is lost or the service closes, so that watchers wait for no heartbeat."""
 
     def serve_trainer(self, connection: socket.socket) -> None:
         """Answer a request of ``MirrorLink``."""
@@ -93,6 +95,7 @@ class MirrorService:
             while self._servers:
                 with self._servers.popitem()[1] as server, suppress(OSError):
                     server.shutdown(socket.SHUT_RDWR)  # wakes accept()
+        self._notify_watchers()
         self.store.close()
 
     def _listen(self, address: str) -> dict[str, Any]:
@@ -127,17 +130,22 @@ class MirrorService:
         self._admitted.release()
 
     def _send_heartbeats(self, connection: socket.socket, name: str) -> None:
-        # The watcher may have been paired before this node, or may still be in the previous session.
-        while self._servers:
+        def lost_ranks() -> tuple[int, ...]:
+            # The watcher may have been paired before this node, or may still be in the previous session.
             session = self._session
-            if session is None or session.name != name:
-                transfer.send(connection, Heartbeat())
-                time.sleep(HEARTBEAT_S)
-                continue
-            transfer.send(connection, Heartbeat(session.lost))
-            if session.lost:
+            return session.lost if session is not None and session.name == name else ()
+
+        while self._servers:
+            lost = lost_ranks()
+            transfer.send(connection, Heartbeat(lost))
+            if lost:
                 return
-            session.ended.wait(HEARTBEAT_S)
+            with self._changed:
+                self._changed.wait_for(lambda: lost_ranks() or not self._servers, HEARTBEAT_S)
+
+    def _notify_watchers(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
 
     def _watch(self, peer: Peer, session: _Session) -> None:
         lost: tuple[int, ...] = ()
@@ -151,7 +159,7 @@ class MirrorService:
             lost = peer.ranks if was_reachable else ()  # otherwise, a firewall is the likely cause
         if lost and not session.ended.is_set():
             session.lost = lost
-            session.ended.set()
+            self._notify_watchers()
             self._on_node_lost(lost)
 
     def _send_copies(self, trainer: socket.socket, target: Peer, hello: Hello) -> None:

@@ -18,13 +18,13 @@ from procguard.snapshots.format import Chunk, Job, Part
 from procguard.snapshots.mirrors import service, store, transfer
 from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.mirrors.schedule import targets
-from procguard.snapshots.mirrors.transfer import Hello, Offer, Reply
+from procguard.snapshots.mirrors.transfer import Heartbeat, Hello, Offer, Reply
 from procguard.snapshots.server import writer
 from procguard.snapshots.server.client import SnapshotClient
 from procguard.snapshots.server.core import SnapshotServer
 from procguard.snapshots.server.messages import SOCKET_ENV_VAR
 from procguard.snapshots.slots import DATA_START, Index, snapshots_in
-from tests.harness.waiting import until
+from tests.harness.waiting import DEADLINE_S, until
 
 SIZE = 3 << 19
 
@@ -103,6 +103,20 @@ def test_the_survivors_of_a_lost_node_write_a_complete_checkpoint_without_their_
     nodes[lost].lose()
     assert until(CheckpointDirectory(tmp_path).steps) == [7]
     assert saved_shards(tmp_path, 7) == [node.data[7] for node in nodes]
+
+
+def test_a_watcher_that_connected_before_the_pairing_learns_of_a_loss_immediately(start, monkeypatch):
+    (node,) = start(1)
+    monkeypatch.setattr(service, "HEARTBEAT_S", 2 * DEADLINE_S)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as next_node,
+        transfer.connect(node.peer, Hello("next", None)) as watcher,
+    ):
+        assert transfer.receive(watcher, Heartbeat) == Heartbeat()
+        node.link.pair("next", [], "", replace(node.peer, port=next_node.getsockname()[1]))
+        with next_node.accept()[0] as connection:
+            transfer.send(connection, Heartbeat((5,)))
+            assert until(lambda: transfer.receive(watcher, Heartbeat).lost) == (5,)
 
 
 def test_the_mirrored_step_is_saved_without_delay_and_a_replaced_node_adds_no_newer_one(

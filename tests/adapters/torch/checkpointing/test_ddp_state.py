@@ -13,6 +13,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from procguard.snapshots import summaries
 from procguard.snapshots.mirrors import store
+from procguard.snapshots.server.writer import GRACE_S
 from procguard.snapshots.slots import snapshots_in
 from tests.adapters.torch.checkpointing import ddp_trainer, test_ranks
 from tests.adapters.torch.checkpointing.test_lost_nodes import lose, until_saved
@@ -111,8 +112,10 @@ def forget_newest_mirror(keepers):
 @pytest.mark.parametrize("route", ["memory", "launchers", "other nodes"])
 @pytest.mark.parametrize("lost", [0, 2])
 def test_a_lost_nodes_rank_resumes_with_its_own_rng_state_from_a_mirror_without_weights(
-    runs, make_keeper, route, lost
+    runs, make_keeper, route, lost, monkeypatch
 ):
+    # With the fixture's short wait, a busy machine makes one survivor save without the other.
+    monkeypatch.setattr("procguard.snapshots.server.writer.GRACE_S", GRACE_S)
     keepers = [make_keeper() for _ in range(RANKS)]
     for each in keepers if route != "launchers" else ():
         each._writer._save = lambda *_: None
