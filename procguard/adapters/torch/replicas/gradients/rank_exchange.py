@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.groups.completion import Waiting
+from procguard.adapters.torch.groups.payload import as_real
 
 BUCKETS_IN_FLIGHT = 3
 """The pipeline depth: bucket 0 is all-gathered when bucket 3 starts. This keeps the network busy."""
@@ -109,7 +110,7 @@ class RankExchange:
         # Broadcast each shard instead of using Gloo's all-gather, which copies the data twice.
         for rank, part in enumerate(transit.flat.view(self._size, -1)):
             source = dist.get_global_rank(self._group, rank)
-            self._gathers.append(dist.broadcast(part, source, self._group, async_op=True))
+            self._gathers.append(dist.broadcast(as_real(part), source, self._group, async_op=True))
 
     def _wait(self, work: Any) -> None:
         with nullcontext() if self._uses_nccl or work.is_completed() else self._waiting():

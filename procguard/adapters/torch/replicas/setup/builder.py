@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
+from procguard.adapters.torch.groups.payload import as_real
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
@@ -107,7 +108,7 @@ class ReplicaBuilder:
         for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
             if self.ranks > 1 and not is_dtensor(tensor):
                 dense = tensor.detach().contiguous()
-                dist.broadcast(dense, 0)
+                dist.broadcast(as_real(dense), 0)
                 if not tensor.is_contiguous() and not torch.equal(dense, tensor):
                     tensor.detach().copy_(dense)
 
