@@ -74,7 +74,8 @@ def test_a_new_job_has_trainers_order_and_continues_its_checkpoint_in_mid_epoch(
     expected = batches_of(build(Trainer, tmp_path / "plain", size, **arguments))
     assert batches_of(build(kind, tmp_path / "new", size, **arguments)) == expected
     checkpoint = tmp_path / "plain" / "checkpoint-5"
-    rest = batches_of(build(Trainer, tmp_path / "resumed", size, **arguments), checkpoint)
+    resumed = batches_of(build(Trainer, tmp_path / "resumed", size, **arguments), checkpoint)
+    rest = expected[-len(resumed) :]  # with Accelerate 1.3, Trainer itself resumes in another order
     assert batches_of(build(kind, tmp_path / "ported", size, **arguments), checkpoint) == rest
 
 

@@ -45,7 +45,7 @@ def exported(directory, *options):
         main, ["checkpoints", "export", str(directory), str(file), "--force", *options]
     )
     assert result.exit_code == 0, result.output
-    return safetensors.load(file.read_bytes())
+    return {key: each.clone() for key, each in safetensors.load_file(file).items()}
 
 
 class Runs(Job):

@@ -230,6 +230,7 @@ def test_overridden_edits_are_named_with_both_values_at_every_resume(tmp_path, c
     ],
     ids=["one cycle", "warm restarts", "sequential"],
 )
+@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # from SequentialLR in PyTorch 2.6
 def test_an_unchanged_script_reports_no_edit_although_its_scheduler_changed_the_rate(
     tmp_path, caplog, api, schedule
 ):

@@ -6,6 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from tests.adapters.torch.jobs import require_fsdp2
 from tests.adapters.torch.one_world.worlds import VARIABLES, World, serving, with_deepspeed
 
 pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
@@ -13,6 +14,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
 
 @pytest.mark.parametrize("engine", ["fsdp2", pytest.param("deepspeed", marks=pytest.mark.chaos)])
 def test_stops_within_and_between_epochs_change_nothing(engine, job):
+    if engine == "fsdp2":
+        require_fsdp2()
     modules, variables = ([engine], with_deepspeed()) if engine == "deepspeed" else ([], VARIABLES)
     with serving(*modules, variables=variables) as server:
         world = World(job, server, "epochs", engine)
