@@ -150,6 +150,8 @@ class LighthouseRendezvous:
             self._rejoin_if_evicted()
             self._membership.await_listener(LISTENER_TIMEOUT_S)
             with self._changed:
+                if self._has_left:  # leaving is also an eviction, which would skip both waits below
+                    self._raise_if_join_failed(began_at)
                 offer = offer._replace(last_round=self._last_round, trained_rounds=self._trained_rounds)
                 self._session.request_round(offer, time.monotonic())
                 self._session.last_received_at = time.monotonic()
@@ -396,6 +398,8 @@ class LighthouseRendezvous:
             self._port.close()
         self._port = None if options.master_port else ReservedPort()
         port = self._port.port if self._port else options.master_port
+        if self._has_left and self._port is not None:  # leave() may have closed only the previous port
+            self._port.close()
         return NodeOffer(
             options.address,
             port,

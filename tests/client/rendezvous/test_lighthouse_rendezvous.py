@@ -24,6 +24,7 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.system.proc import process_name
+from procguard.wire.messages import Cause, CauseKind
 from procguard.wire.rendezvous_messages import RunEnd, RunLimits, StoreOperation
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY, Subprocess
@@ -125,6 +126,17 @@ def test_a_join_that_waits_for_more_nodes_raises_on_timeout_or_when_leave_is_cal
         waits = pool.submit(local_node.join)
         local_node.leave()
         assert isinstance(waits.exception(DEADLINE_S), RendezvousClosed)
+
+
+def test_join_raises_after_the_lighthouse_has_confirmed_that_this_node_left(address: str) -> None:
+    local_node = node(address, "left", RunLimits(2, 2, 0.0, None))
+    local_node.leave()
+    local_node._observer.on_evicted(0, local_node._membership.incarnation, Cause(CauseKind.LEFT))
+    with ThreadPoolExecutor() as pool:
+        try:
+            assert isinstance(pool.submit(local_node.join).exception(DEADLINE_S), RendezvousClosed)
+        finally:
+            local_node._error = TimeoutError()  # ends a join that loops
 
 
 def test_join_raises_lighthouse_rejected_if_min_nodes_exceeds_max_nodes(
