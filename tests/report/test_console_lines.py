@@ -55,6 +55,18 @@ def test_the_agents_root_cause_and_the_incident_become_one_line(earlier):
     assert not console.step([KILLED], 60)
 
 
+@pytest.mark.parametrize(
+    ("local", "failures"),
+    [(EXITED._replace(was_terminated=True), 0), (EXITED._replace(is_hang=True), 1)],
+    ids=["from outside", "from the agent"],
+)
+def test_sigterm_counts_as_a_failure_only_if_it_has_ended_a_hang(local, failures):
+    console = ReplicaLines(["1"], "node-3", Errors())
+    console.on_event("1", local, 0)
+    assert console.step([replace(KILLED, kind="departure", cause="left after receiving SIGTERM")], 60)
+    assert console.failures == failures
+
+
 def test_a_failure_before_joining_does_not_hide_the_next_one():
     console = ReplicaLines(["1"], "node-3", Errors())
     console.on_event("1", EXITED._replace(step=None), 0)

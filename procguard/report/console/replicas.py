@@ -185,7 +185,8 @@ class ReplicaLines:
             has_failed = entry.local is not None and entry.local.is_failure
             if is_ending and is_departure and not has_failed:
                 continue  # the last line states the stop
-            self.failures += has_failed
+            was_terminated = entry.local is not None and entry.local.was_terminated
+            self.failures += has_failed and not (is_departure and was_terminated)
             continues = bool(entry.incident and _can_train(entry.incident) and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
             has_raised = entry.has_error_line or entry.replica in self._raised
