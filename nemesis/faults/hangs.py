@@ -56,6 +56,8 @@ def _hang_one(job: Job, point: Point, order: Order, *, is_permanent: bool = Fals
                 lambda: _is_left_behind(job, replica), f"the console to name replica {replica} as left behind"
             )
             job.check(not job.events("start"), "a process was restarted")
+        for rank in range(job.layout.ranks):
+            job.directory.order(replica, rank, point).unlink(missing_ok=True)
         job.expect_blame(replica)
         if is_permanent:
             job.kill(replica)
@@ -77,7 +79,8 @@ def hang_gil(job: Job) -> None:
 @fault(is_slow=True, needs=[AUTO, Feature.LOADER_WORKER])
 def hang_loader(job: Job) -> None:
     """A DataLoader worker hangs until its replica is left behind."""
-    _hang_one(job, "data", Order("hang"))
+    # The order repeats, because the loader replaces its worker at the end of an epoch.
+    _hang_one(job, "data", Order("hang", repeat=True))
 
 
 @fault(restarts=1, is_slow=True, needs=[AUTO])
