@@ -34,6 +34,7 @@ PURE = {
     "adapters.torch.replicas.repeats.norm_history",
     "adapters.torch.replicas.repeats.rules",
     "adapters.torchelastic.parameters",
+    "arrays.complex_views",
     "arrays.dtensors",
     "report.accounting",
     "report.corrections",

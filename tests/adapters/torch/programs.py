@@ -460,12 +460,12 @@ def sometimes_unused(replicas=2):
     return weights(model)
 
 
-def complex_parameter(steps):
+def complex_parameter(steps, conjugates):
     model, sgd = reference.complex_model()
     manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=2, check_state_every=1)
     for _ in manager.steps(steps):
         optimizer.zero_grad()
-        reference.complex_loss(model, job_rank()).backward()
+        reference.complex_loss(model, job_rank(), conjugates).backward()
         optimizer.step()
     manager.shutdown()
     return torch.view_as_real(model[0].detach()).tolist(), model[1].tolist()

@@ -86,8 +86,9 @@ def complex_model():
     return model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.5)
 
 
-def complex_loss(model, sample):
-    return (model[0] * (sample + 1j) - model[1].sum()).abs().mean()
+def complex_loss(model, sample, conjugates):
+    weight = model[0].conj() if conjugates else model[0]
+    return (weight * (sample + 1j) - model[1].sum()).abs().mean()
 
 
 def token_losses(model, indices):

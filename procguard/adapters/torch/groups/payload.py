@@ -128,8 +128,3 @@ def _validate_buffer(index: int, buffer: Any, device_type: str, stage_on_cpu: bo
     if buffer.dtype not in DTYPES:
         known = ", ".join(str(dtype).removeprefix("torch.") for dtype in DTYPES)
         raise UsageError(f"{what} has dtype {buffer.dtype}, which cannot be reduced; use one of {known}")
-
-
-def as_real(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a view for collectives that reject complex numbers, such as ``broadcast`` in PyTorch 2.6."""
-    return torch.view_as_real(tensor) if tensor.is_complex() else tensor

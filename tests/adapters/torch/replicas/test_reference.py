@@ -239,13 +239,14 @@ def test_weight_decay_skips_a_parameter_that_has_no_gradient_on_any_rank(job):
     assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
 
 
-def test_a_complex_parameter_trains_as_in_one_process(job):
+@pytest.mark.parametrize("conjugates", [False, True])
+def test_a_complex_parameter_trains_as_in_one_process(job, conjugates):
     model, sgd = reference.complex_model()
     for _ in range(3):
         sgd.zero_grad()
-        (sum(reference.complex_loss(model, rank) for rank in range(4)) / 4).backward()
+        (sum(reference.complex_loss(model, rank, conjugates) for rank in range(4)) / 4).backward()
         sgd.step()
-    for pairs, reals in job.run("complex_parameter", replicas=2, ranks=2, steps=3):
+    for pairs, reals in job.run("complex_parameter", replicas=2, ranks=2, steps=3, conjugates=conjugates):
         assert_weights(pairs, torch.view_as_real(model[0].detach()))
         assert_weights(reals, model[1].detach())
 

@@ -58,6 +58,28 @@ def test_a_huge_error_is_discarded_and_its_replica_is_named(tmp_path, caplog, fa
     assert f"step {ODD_STEP}" in warning and f"replica 0 on {socket.gethostname()}" in warning
 
 
+def test_a_huge_error_in_a_conjugated_gradient_is_discarded(tmp_path):
+    def run(faults, options=None):
+        torch.manual_seed(0)
+        data = torch.randn(STEPS, 4, dtype=torch.cfloat)
+        model = torch.nn.ParameterList([torch.randn(4, dtype=torch.cfloat)])
+        optimizer, manager, weight = torch.optim.SGD(model.parameters(), 0.01), None, model[0]
+        if options:
+            manager, _, optimizer, _ = prepare(model, optimizer, None, **options)
+        try:
+            for step in manager.steps(STEPS) if manager else range(STEPS):
+                optimizer.zero_grad()
+                ((weight.conj() * data[step] - 1).abs().sum() * faults.pop(step, 1)).backward()
+                assert weight.grad.is_conj()
+                optimizer.step()
+        finally:
+            if manager:
+                manager.shutdown()
+        return weight.tolist()
+
+    assert run({ODD_STEP: 1e8}, {"checkpoint_dir": tmp_path}) == run({})
+
+
 @pytest.mark.parametrize(
     ("clip", "factor"), [(clip_norm, 1e8), (clip_norm, 1e25), (clip_values, 1e25), (drop_large, 1e8)]
 )

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from procguard.adapters.torch.state.signatures import is_dense
+from procguard.arrays.complex_views import as_real
 from procguard.arrays.dtensors import local
 
 SAMPLED_TENSORS, SAMPLED_ELEMENTS = 4, 64
@@ -98,8 +99,8 @@ def _is_readable(tensor: torch.Tensor) -> bool:
 
 
 def _values(tensor: torch.Tensor) -> torch.Tensor:
-    data: torch.Tensor = local(tensor).detach()
-    return torch.view_as_real(data.resolve_conj()) if data.is_complex() else data
+    values: torch.Tensor = as_real(local(tensor).detach())
+    return values
 
 
 def _first_row(values: torch.Tensor) -> torch.Tensor:

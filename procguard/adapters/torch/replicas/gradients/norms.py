@@ -10,6 +10,7 @@ import torch
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.replicas.gradients.bucket import require_dense
+from procguard.arrays.complex_views import as_real
 
 JOINED_ELEMENTS_MAX = 1 << 13
 """On a CPU, copying a tensor of this size costs less than an operator call of its own."""
@@ -94,8 +95,8 @@ def overflow_limit(dtype: torch.dtype) -> float:
 
 def total_norm(gradients: Iterable[torch.Tensor]) -> float:
     """Return the norm of all ``gradients`` together. Synchronizes with the device once per tensor."""
-    plain = (torch.view_as_real(each) if each.is_complex() else each for each in gradients)
-    return hypot(*(torch.linalg.vector_norm(each.detach(), dtype=torch.float64).item() for each in plain))
+    plain = (as_real(each.detach()) for each in gradients)
+    return hypot(*(torch.linalg.vector_norm(each, dtype=torch.float64).item() for each in plain))
 
 
 def _norms(group: _Group, tensors: list[torch.Tensor], power: float, dtype: Any) -> torch.Tensor:

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.groups.completion import Waiting
-from procguard.adapters.torch.groups.payload import as_real
+from procguard.arrays.complex_views import as_real
 
 BUCKETS_IN_FLIGHT = 3
 """The pipeline depth: bucket 0 is all-gathered when bucket 3 starts. This keeps the network busy."""

@@ -15,7 +15,6 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
-from procguard.adapters.torch.groups.payload import as_real
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
@@ -30,6 +29,7 @@ from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
 from procguard.adapters.torch.replicas.manager.resumed_state import ResumedState
 from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
 from procguard.adapters.torch.replicas.setup.options import DEFAULT_TIMEOUT, SetupOptions
+from procguard.arrays.complex_views import as_real
 from procguard.arrays.dtensors import is_dtensor
 from procguard.client.membership.lone_membership import has_rendezvous_lighthouse
 from procguard.client.step.train_state import DEFAULT_PART, StateFns

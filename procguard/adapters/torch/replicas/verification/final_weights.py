@@ -18,6 +18,7 @@ from torch import nn
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.replicas.verification.state_difference import tolerance
+from procguard.arrays.complex_views import as_real
 from procguard.arrays.dtensors import local
 
 SKETCH_BLOCK_NUMEL = 1 << 18
@@ -143,8 +144,7 @@ def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
-    values = local(parameter).detach()
-    values = (torch.view_as_real(values) if values.is_complex() else values).flatten()
+    values = as_real(local(parameter).detach()).flatten()
     basis = basis[:, : len(values)].to(values.device)
     total = torch.zeros(3, dtype=torch.float64, device=values.device)
     for number, narrow in enumerate(values.split(SKETCH_BLOCK_NUMEL)):
