@@ -17,7 +17,7 @@ from tests.harness.seeds import SEED
 from tests.harness.training import Training
 from tests.lighthouse.running import PATIENT, Lighthouse
 
-pytest_plugins = ["tests.parts"]
+pytest_plugins = ["tests.parts", "tests.time_limit"]
 
 # A developer's settings must not affect the tests or the processes that they start.
 for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORCHFT_", "REPLICA_"))]:
