@@ -240,6 +240,10 @@ class Snapshotter:
     def is_voting(self) -> bool:
         return self._voter.is_voting
 
+    def is_vote_discarded(self) -> bool:
+        """Wait for the vote, if there is one. If a rank has discarded it, ``step_ended`` is not needed."""
+        return self._voter.end_if_discarded()
+
     def step_ended(self, step: int) -> bool:
         """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
         agreed, protection, self.just_saved = self._voter.result(), self._protection, None

@@ -2,7 +2,7 @@
 
 Each front end describes its job with a ``JobState``, and tells a ``Session`` when a step has ended:
 
-- ``checkpointer``: for a script's own loop.
+- ``checkpointer``: for a script's own loop. ``epochs`` and ``attendance`` serve one with ``loader=``.
 - ``transformers``, ``lightning``: for ``--auto-prepare``. They wrap functions of the framework's loop, to
   take a snapshot just before it fetches the first batch of a step, and to return it there after a restart.
   The modules named after a framework hold all of its private names, and none imports its framework.

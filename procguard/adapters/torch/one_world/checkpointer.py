@@ -139,7 +139,7 @@ class Checkpointer:
     def step(self) -> int:
         """The number of completed steps, including those before a resume.
 
-        With ``loader``, this counts the batches that were followed by an update.
+        With ``loader``, this counts this rank's batches that were followed by an update.
         """
         return self._session.step if self._loop is None else self._loop.step
 

@@ -22,6 +22,7 @@ from procguard.adapters.patching import replaced
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.internals.frames import is_leaving_loop
 from procguard.adapters.torch.one_world import early_exit
+from procguard.adapters.torch.one_world.attendance import Attendance
 from procguard.adapters.torch.one_world.session import Session
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
@@ -39,7 +40,12 @@ _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
 
 
-class EpochsRecord(TypedDict):
+class _OptionalEpochsEntries(TypedDict, total=False):
+    missed_steps: int
+    """How many of the job's steps this rank has not trained, because its passes were shorter."""
+
+
+class EpochsRecord(_OptionalEpochsEntries):
     epoch: int
     random: rng.Sources
     """The RNG state at the top of the epoch, where the script may draw a subset or build a loader."""
@@ -60,6 +66,7 @@ class EpochLoop:
 
     record_type = EpochsRecord
     _session: Session
+    _attendance: Attendance
     _forgotten: ForgottenState
 
     def __init__(
@@ -78,8 +85,8 @@ class EpochLoop:
         self._left_by: tuple[str, int] | None = None
         self._repeating = ExitStack()
         self._settings: list[dict[str, Any]] = []
-        self._epoch = self._steps = self._steps_before_epoch = self._engine_steps = 0
-        self._has_begun = self._is_closed = self._has_warned = False
+        self._epoch = self._steps = self._missed_steps = self._steps_before_epoch = self._engine_steps = 0
+        self._has_begun = self._is_leaving = self._is_closed = self._has_warned = False
         self._has_updated = self._is_step_complete = self._has_fetched = self._was_training = False
 
     @property
@@ -108,7 +115,8 @@ class EpochLoop:
                 f"step {session.step} was saved without loader=, so its epoch and batch are unknown; finish "
                 "that job with its earlier script, or choose another checkpoint directory"
             )
-        self._session, self._forgotten, self._steps = session, forgotten, session.step
+        self._session, self._forgotten, self._attendance = session, forgotten, Attendance(session)
+        self._steps = session.step - self._missed_steps
         self._engine_steps = getattr(self._engine, "global_steps", 0)
         # This runs before the session's exit handler, which would save the middle of a step.
         atexit.register(self.close_after_error)
@@ -120,6 +128,7 @@ class EpochLoop:
             scalars=self._scalars,
             loaders=self.loaders.save(),
             left_by=self._left_by,
+            missed_steps=self._session.step - self._steps,
         )
 
     def layout(self) -> None:
@@ -129,6 +138,7 @@ class EpochLoop:
         if not self._has_begun:
             self._epoch, self._random, self._left_by = record["epoch"], record["random"], record["left_by"]
             self.loaders.saved, self._scalars = record["loaders"], record["scalars"]
+            self._missed_steps = record.get("missed_steps", 0)
         return []
 
     # --- epochs -------------------------------------------------------------------------------------
@@ -196,6 +206,7 @@ class EpochLoop:
                 "so the job is saved only between epochs. Pass the object that the loop iterates over as "
                 "loader=, or call checkpointer.follow() with each epoch's new loader"
             )
+        self.pass_continues()
         self.end_step()
 
     # --- steps --------------------------------------------------------------------------------------
@@ -204,6 +215,10 @@ class EpochLoop:
     def step(self) -> int:
         self.poll_updates()
         return self._steps
+
+    @property
+    def _job_step(self) -> int:
+        return self.step + self._missed_steps
 
     @property
     def is_step_complete(self) -> bool:
@@ -234,16 +249,25 @@ class EpochLoop:
             has_left_training_mode and self.step > self._steps_before_epoch
         )
 
-    def end_step(self) -> None:
+    def pass_ended(self) -> None:
+        if self._has_begun and not self._is_leaving:
+            self._attendance.leave(self._epoch)
+
+    def pass_continues(self) -> None:
+        self._attendance.come_back(self._job_step)
+
+    def end_step(self, *, is_inside_pass: bool = False) -> None:
         if not self._has_begun:
             raise UsageError("with loader=, train inside of `for epoch in checkpointer.epochs(count)`")
         self._is_step_complete = False
         self._forgotten.step_ended(each.loader for each in self.loaders.followed)
         try:
-            self._session.end_step(self._steps, copies_in_background=True)
+            self._attendance.end_step(self._job_step, is_inside_pass=is_inside_pass)
         except SystemExit:
             self._detach()
             raise
+        finally:
+            self._missed_steps = max(self._missed_steps, self._session.step - self._steps)
 
     def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None:
         if is_leading:
@@ -274,12 +298,12 @@ class EpochLoop:
         """Collective, because only the nodes that were not replaced can recognize a restart."""
         if self._left_by is None:
             return False
-        was_interrupted = early_exit.was_interrupted(self._left_by, self._session.storage, self.step)
+        was_interrupted = early_exit.was_interrupted(self._left_by, self._session.storage, self._session.step)
         return any(RankGroup(self._rank, self._ranks).gather(was_interrupted))
 
     def _record_end_at_exit(self) -> None:
         if self._rank == 0:
-            early_exit.record_end_at_exit(self._session.storage, self.step)
+            early_exit.record_end_at_exit(self._session.storage, self._session.step)
 
     # --- closing ------------------------------------------------------------------------------------
 
@@ -287,23 +311,36 @@ class EpochLoop:
         """Save a loop that the script has left early."""
         if self._is_closed:
             return
-        if self.step > self._session.step and self._session.is_preempted():
+        self._stop_training()
+        if self._has_unsaved_steps and self._session.is_preempted():
             # The signal may or may not be why the script leaves. From the last snapshot, it decides again.
             self.close_after_error()
             return
         self._left_by = early_exit.this_process()
-        self._record_end_at_exit()
         if self.loaders.saved is None and not self.loaders.leave_pass():
             self._end_epoch(is_complete=self.step > self._steps_before_epoch)
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
             self._finish()
+        self._record_end_at_exit()
+
+    def _stop_training(self) -> None:
+        self._is_leaving = True
+        self._attendance.stop_answering()
+
+    @property
+    def _has_unsaved_steps(self) -> bool:
+        return self._attendance.has_skipped or self._job_step > self._session.step
 
     def _finish(self) -> None:
+        self._stop_training()
         try:
             if self.loaders.saved is not None and self._has_begun:
-                with self.returning():
-                    pass
-            elif self.step > self._session.step:
+                _log.warning(
+                    "Resuming after the last epoch, so the loop assigns no variables. If the rest of the "
+                    "script needs one, such as the epoch or the loss, keep it in a dictionary in state"
+                )
+                self.loaders.return_to_position(trains=False)
+            while self._has_unsaved_steps:
                 self.end_step()
             self._session.close()
         finally:
@@ -312,6 +349,7 @@ class EpochLoop:
     def close_after_error(self) -> None:
         """Keep the newest snapshot, because the live state may be from anywhere in a step."""
         try:
+            self._stop_training()
             self._session.close_after_error()
         finally:
             self._detach()

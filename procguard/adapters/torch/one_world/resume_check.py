@@ -78,6 +78,11 @@ class ResumeCheck:
         if self._snapshots.just_saved is not None:
             self._record(self._snapshots.just_saved)
 
+    def step_skipped(self) -> None:
+        """A comparison that is due waits for the next step that all ranks end together."""
+        if self._recorder is not None:
+            self._recorder.step_ended()
+
     def close(self, *, has_failed: bool) -> None:
         if self._recorder is not None and has_failed:
             self._recorder.step_raised()

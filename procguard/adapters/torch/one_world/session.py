@@ -90,12 +90,12 @@ class Session:
         self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
         self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
-        self._ranks = RankGroup(
+        self.ranks = RankGroup(
             *((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
         )
         self._snapshots = Snapshotter(
             options,
-            self._ranks,
+            self.ranks,
             state.model,
             lambda: {"progress": {"step": self.step}} | state.save(),
             settings,
@@ -107,10 +107,10 @@ class Session:
         )
         with resuming():
             self._snapshots.resume(self._read, self._load)
-        self._nan = NanWatch(self._snapshots, self._ranks, state, self.step)
+        self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
         self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
-        self._check = ResumeCheck(self._snapshots, self._ranks, state.optimizers)
+        self._check = ResumeCheck(self._snapshots, self.ranks, state.optimizers)
         self._signals.install(self._on_signal)
         if not self._snapshots.outlives_process:
             self._ctrl_c.install()
@@ -172,7 +172,10 @@ class Session:
             self._snapshots.vote(max(self.step + 1, step), wants_stop=wants_stop)
 
     def end_step(self, step: int, *, copies_in_background: bool) -> None:
-        """Take a snapshot if one is due. See ``Checkpointer.end_step``. The count always advances."""
+        """Take a snapshot if one is due. See ``Checkpointer.end_step``.
+
+        The count advances, unless a rank has called ``discard_vote`` instead.
+        """
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
@@ -183,6 +186,9 @@ class Session:
         self._ctrl_c.step_ended()
         self._updates.is_unsaved = False
         self.vote(step)
+        if self.is_vote_discarded():
+            self.skip_step(step)
+            return
         self.step = step
         is_stopping = self._snapshots.step_ended(step)
         self._check.step_ended()
@@ -190,7 +196,7 @@ class Session:
             self._snapshots.wait()
         if not is_stopping:
             return
-        if any(self._ranks.gather(self._wants_stop)):
+        if any(self.ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
             self._close(has_failed=False)
             raise SystemExit(STOPPED)
@@ -198,6 +204,19 @@ class Session:
             self._ctrl_c.save_and_raise(
                 partial(self._snapshots.finish, step, has_failed=False, wait_for_ranks=True)
             )
+
+    def discard_vote(self) -> None:
+        """Let the other ranks continue without saving their step. This does not wait for them."""
+        self.is_vote_discarded()
+        self._snapshots.vote(None)
+
+    def is_vote_discarded(self) -> bool:
+        return self._snapshots.is_vote_discarded()
+
+    def skip_step(self, step: int) -> None:
+        """Replace ``end_step`` for a step whose vote was discarded. This is not a collective."""
+        self._check.step_skipped()
+        report_progress(self._earlier_steps + step)
 
     def wait(self) -> None:
         self._snapshots.wait()
@@ -211,7 +230,7 @@ class Session:
     def is_preempted(self) -> bool:
         """Return whether a rank has got a stop signal, and a launcher holds a snapshot. Collective."""
         can_go_back = self._snapshots.outlives_process and self.step > 0
-        return can_go_back and any(self._ranks.gather(self._was_signaled))
+        return can_go_back and any(self.ranks.gather(self._was_signaled))
 
     @property
     def storage(self) -> Storage:

@@ -86,6 +86,58 @@ def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, cap
     assert not alarms(caplog)
 
 
+class Rotating(torch.utils.data.IterableDataset):
+    epoch = loaded = 0
+
+    def __iter__(self):
+        for index in range(6):
+            Rotating.loaded += 1
+            yield torch.full((4,), (index + self.epoch) % 6 / 6)
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_job_that_resumes_after_its_last_epoch_reads_the_same_batches_afterward(
+    is_stream, tmp_path, caplog
+):
+    class Ordered(Loop):
+        def set_up(self):
+            sampler = torch.utils.data.DistributedSampler(dataset := loops.Noisy(), 1, 0)
+            self.loader = DataLoader(Rotating(), 2) if is_stream else DataLoader(dataset, 2, sampler=sampler)
+
+        def begin_epoch(self, epoch):
+            (self.loader.dataset if is_stream else self.loader.sampler).set_epoch(epoch)
+
+    def statistics(loop, epochs):
+        loop.run(epochs)
+        torch.optim.swa_utils.update_bn(loop.loader, loop.model)
+        return loop.result()
+
+    expected = statistics(Ordered(lambda place: None), range(EPOCHS))
+    for is_resumed in (False, True):
+        Rotating.loaded, loop = 0, saved(Ordered, tmp_path)
+        assert statistics(loop, loop.saver.epochs(EPOCHS)) == expected
+        assert ("the loop assigns no variables" in caplog.text) == is_resumed
+    assert Rotating.loaded == 6 * is_stream
+    assert not alarms(caplog)
+
+
+@pytest.mark.sample(8)
+@pytest.mark.parametrize("kind", KINDS)
+def test_running_a_finished_job_again_changes_neither_its_result_nor_its_next_pass(kind, tmp_path, caplog):
+    def run(loop, epochs):
+        loop.run(epochs)
+        return loop.result(), [] if loop.loader is None else list(map(repr, loop.loader))
+
+    expected = run(kind(lambda place: None), range(EPOCHS))
+    for _ in range(2):
+        loop = saved(kind, tmp_path)
+        assert run(loop, loop.saver.epochs(EPOCHS)) == expected
+    assert not alarms(caplog)
+
+
 def test_a_stop_during_validation_repeats_no_batch(tmp_path):
     places = []
     first = saved(Loop, tmp_path, lambda place: place == ("bottom", 0) and first.saver.request_stop())

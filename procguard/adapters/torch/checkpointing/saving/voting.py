@@ -78,6 +78,13 @@ class Voter:
         if self._await_votes is not None:
             self._await_votes()
 
+    def end_if_discarded(self) -> bool:
+        """Like ``wait``. If a rank has discarded the step, end the vote and return True."""
+        if self._await_votes is None or not Vote(*self._await_votes()).is_discarded:
+            return False
+        self._await_votes = None
+        return True
+
     def result(self) -> Vote | None:
         """End the vote. Return the logical OR of all ranks' votes, or None if there was no vote."""
         await_votes, self._await_votes = self._await_votes, None

@@ -54,11 +54,17 @@ class Batches:
 
     source: Iterator[Any] | None = None
 
-    def __init__(self, owner: FollowedLoader, state: Pass, request: Callable[[Batches], Any]) -> None:
+    def __init__(
+        self,
+        owner: FollowedLoader,
+        state: Pass,
+        request: Callable[[Batches], Any],
+        on_drop: Callable[[], None],
+    ) -> None:
         self.owner, self.state, self._request = owner, state, request
         self.held = deque[Any]()
         """The batches that have been fetched, and that the script has not received."""
-        state.get_iterator = weakref.ref(self)
+        state.get_iterator = weakref.ref(self, lambda _: on_drop())
 
     def __iter__(self) -> Batches:
         return self
@@ -114,6 +120,11 @@ class FollowedLoader:
             if not isinstance(getattr(self.loader, "dataset", None), IterableDataset):
                 return len(self.loader)
         return None
+
+    @property
+    def can_skip(self) -> bool:
+        """Whether ``return_to`` is sure not to load the earlier batches of the pass."""
+        return not self._is_custom and self.measure() is not None
 
     def begin(self, batches: Batches) -> None:
         self._wrappers_at_start = self._wrapper_state()
@@ -201,6 +212,14 @@ class FollowedLoader:
         if position["is_exact"]:
             self._wrappers.apply(saved["wrappers"])
         batches.held, self.length = deque(latest), self.measure()
+
+    def restore_attributes(self, saved: FollowedRecord) -> None:
+        """Restore the dataset, the sampler and the wrappers without reading any data."""
+        if saved["position"]["is_exact"]:
+            loaders = (each for each in _layers_of(self.loader) if type(each) is DataLoader)
+            for loader, record in zip(loaders, saved["position"]["loaders"], strict=False):
+                tracker_of(loader).attributes.apply(record["attributes"])
+            self._wrappers.apply(saved["wrappers"])
 
     def _replayed(self, source: Iterator[Any], latest: deque[Any], omitted: int) -> Iterator[Any]:
         number = 0

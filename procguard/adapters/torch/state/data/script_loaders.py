@@ -38,7 +38,13 @@ class Loop(Protocol):
 
     def is_evaluating(self) -> bool: ...
 
-    def end_step(self) -> None: ...
+    def pass_ended(self) -> None:
+        """Called when this rank has no further training batch, although other ranks may have."""
+
+    def pass_continues(self) -> None:
+        """Called before this rank reads a loader for training, and so before ``end_step``."""
+
+    def end_step(self, *, is_inside_pass: bool) -> None: ...
 
     def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None: ...
 
@@ -120,6 +126,15 @@ class ScriptLoaders:
             state.has_trained, state.is_evaluation = True, False
             self._batches_per_step = max(1, state.untrained)
 
+    def _dropped(self) -> None:
+        """``break``, ``islice`` and ``zip`` end a pass without exhausting it."""
+        if self._training is not None and self._training[1].has_trained:
+            self._pass_ended()
+
+    def _pass_ended(self) -> None:
+        if threading.get_ident() == self._thread and self._leader() is None:
+            self._loop.pass_ended()
+
     def _leader(self) -> FollowedLoader | None:
         return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
 
@@ -145,7 +160,9 @@ class ScriptLoaders:
             # One rank may only look at a batch. But a generator that cycles through a loader must end every
             # step, because the ranks' passes may end at different ones.
             state.is_evaluation = not is_called_by_generator(2)
-        owner.latest, batches = state, Batches(owner, state, self._request)
+        if not state.is_evaluation:
+            self._loop.pass_continues()  # starting the loader's workers may take long
+        owner.latest, batches = state, Batches(owner, state, self._request, self._dropped)
         if self.saved is None:
             owner.begin(batches)
         return batches
@@ -166,12 +183,19 @@ class ScriptLoaders:
         if not state.fetched:
             state.is_evaluation |= self._loop.is_evaluating()
         is_leading = owner is self._leader()
-        if is_leading and not state.is_evaluation and self.saved is None:
-            self._training = owner, state
-            if self._loop.is_step_complete:
-                self._end_step(batches)
-        if not batches.held:
-            owner.fetch(batches)
+        is_training = is_leading and not state.is_evaluation and self.saved is None
+        try:
+            if is_training:
+                self._training = owner, state
+                self._loop.pass_continues()
+                if self._loop.is_step_complete:
+                    self._end_step(batches)
+            if not batches.held:
+                owner.fetch(batches)
+        except StopIteration:
+            if is_training:
+                self._pass_ended()
+            raise
         self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
         return batches.held.popleft()
 
@@ -184,7 +208,7 @@ class ScriptLoaders:
         # The first batch is fetched early for another reason: a resume then has contents to compare.
         if not (owner.is_stateful or batches.held or 0 < state.fetched < (owner.length or 0)):
             owner.fetch(batches, is_ahead=True)
-        self._loop.end_step()
+        self._loop.end_step(is_inside_pass=state.fetched > len(batches.held))
 
     def _is_partner_at_end(self, leading: Pass) -> bool:
         """Return whether ``zip`` is about to stop because of a shorter loader."""
@@ -235,7 +259,8 @@ class ScriptLoaders:
             state.is_exhausted = True
             raise StopIteration
 
-    def return_to_position(self) -> None:
+    def return_to_position(self, *, trains: bool = True) -> None:
+        """A job that ``trains`` no further may still read its loaders, as ``update_bn`` does."""
         saved = self.saved
         assert saved is not None
         records = [(each, self._fitted(saved, index)) for index, each in enumerate(self.followed)]
@@ -243,14 +268,16 @@ class ScriptLoaders:
             if saved["ranks"] == self._ranks:
                 self._others.load(saved["others"])
             for owner, record in records:
-                if record is not None:
+                if record is not None and (trains or owner.can_skip):
                     self._return(owner, record)
+                elif record is not None:
+                    owner.restore_attributes(record)
         self.saved, self._batches_per_step = None, saved["batches_per_step"]
 
     def _return(self, owner: FollowedLoader, record: FollowedRecord) -> None:
         batches = owner.latest.get_iterator() if owner.latest else None
         if batches is None:
-            batches = Batches(owner, Pass(0, 0, is_inner=False), self._request)
+            batches = Batches(owner, Pass(0, 0, is_inner=False), self._request, self._dropped)
             if record["is_open"] and record["is_inner"]:
                 self._unclaimed[owner] = batches
         owner.return_to(record, batches)

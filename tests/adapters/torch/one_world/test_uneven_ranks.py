@@ -1,0 +1,37 @@
+"""``Checkpointer(loader=...)`` on three ranks whose shards have 4, 7 and 5 batches."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("torch")
+
+from tests.adapters.torch.one_world.worlds import World, serving
+
+pytestmark = pytest.mark.slow
+STEPS = {
+    "join": 21,
+    "join_with_a_limit": 18,
+    "stop_with_the_shortest": 12,
+    "pad_to_the_longest": 21,
+    "cycle": 20,
+    "cycle_slowly": 20,
+}
+
+
+@pytest.fixture(scope="module")
+def server():
+    with serving() as server:
+        yield server
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("data", ["map", "stream"])
+@pytest.mark.parametrize("way", STEPS)
+def test_the_result_is_that_of_plain_pytorch_with_and_without_faults(job, server, way, data):
+    world = World(job, server, "uneven", f"{way} {data}")
+    expected = world.result("plain", 3)
+    assert world.result("healthy", 3, CHECKPOINTS="run") == expected
+    assert max((job.directory / "healthy/run").glob("step-*")).stem == f"step-{STEPS[way]:09}"
+    assert world.result("stopped", 3, "SIGTERM:3,SIGTERM:4,SIGKILL:11", CHECKPOINTS="run") == expected
+    assert "differs" not in world.output and "another order" not in world.output
