@@ -1,9 +1,9 @@
 """Ends the steps of an epoch loop whose ranks have passes of different lengths.
 
-Ending a step is a collective. A rank whose pass is over requests no more batches, and may instead wait for
-its peers in a collective of the script, such as that of DDP's ``join()``. So a peer that still has batches
-*calls* it through the job's store, and a thread of the absent rank answers by discarding the vote. That step
-is not saved. If all passes end together, or the rank begins its next one immediately, no vote is discarded.
+Ending a step is a collective. A rank whose pass is over is *absent*: it requests no more batches, and may
+wait for its peers in a collective of the script, such as that of DDP's ``join()``. So a peer whose vote is
+late *calls* through the job's store, and a thread of the absent rank answers by discarding the vote. That
+step is skipped, which means that it is not saved.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import time
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+from typing import NamedTuple
 
+import msgspec
 import torch.distributed as dist
 
 from procguard.adapters.patching import replaced
@@ -33,8 +34,24 @@ INTERVAL_MIN_S, INTERVAL_MAX_S = 0.002, 1.0
 CLOSE_TIMEOUT_S = 2.0
 
 
+class _Call(NamedTuple):
+    vote: int
+    step: int
+    is_inside_pass: bool
+
+
+class _Absence(NamedTuple):
+    epoch: int
+    step: int
+
+    @property
+    def counters(self) -> tuple[str, str]:
+        """The keys that count the absent ranks of this epoch, and those among them with the same step."""
+        return f"absent/{self.epoch}", f"absent/{self.epoch}/{self.step}"
+
+
 class Attendance:
-    """The constructor is a collective call.
+    """The constructor is a collective call. Errors of the store are ignored, since even passes need none.
 
     Attributes:
         has_skipped: whether the ranks have skipped a step since the last one that they ended together.
@@ -46,15 +63,12 @@ class Attendance:
             name = self._ranks.gather(uuid.uuid4().hex)[0]  # a store can outlive an attempt
             self._store = dist.PrefixStore(f"procguard/attendance/{name}", internals.default_store())
         self.has_skipped = False
-        self._votes = self._ended_steps = 0
+        self._pid, self._votes, self._ended_steps = os.getpid(), 0, 0
         self._skips_until = -1
-        """The last step for which this rank's thread has answered."""
-        self._is_apart = False
-        """Whether a vote was discarded, and the ranks have neither met nor all ended their passes since."""
-        self._epoch, self._is_counted, self._pid = 0, False, os.getpid()
+        self._absence: _Absence | None = None
+        self._thread: threading.Thread | None = None
         self._lock, self._is_back = threading.Lock(), threading.Event()
         self._is_back.set()
-        self._thread: threading.Thread | None = None
 
     # --- with batches -------------------------------------------------------------------------------
 
@@ -67,12 +81,12 @@ class Attendance:
         session.is_vote_discarded()  # collects the thread's last vote
         self._votes += 1
         before = session.step
-        with self._calling(step, is_inside_pass):
+        with self._calling(_Call(self._votes, step, is_inside_pass)):
             if self._ended_steps < FIRST_STEPS or self.has_skipped:
                 self._meet_and_end_step(step)
             else:
                 session.end_step(step, copies_in_background=True)
-        self.has_skipped = self._is_apart = session.step == before
+        self.has_skipped = session.step == before
         self._ended_steps += not self.has_skipped
 
     def _meet_and_end_step(self, step: int) -> None:
@@ -85,83 +99,97 @@ class Attendance:
         self._session.end_step(step, copies_in_background=True)
 
     @contextmanager
-    def _calling(self, step: int, is_inside_pass: bool) -> Iterator[None]:
-        """Between two passes, this rank just waits, because a peer may still be in its validation."""
+    def _calling(self, call: _Call) -> Iterator[None]:
+        """Send the call once a collective is late. After a skipped step, a rank is probably still absent."""
+        is_sent = False
 
-        @cache
-        def call() -> None:
-            if is_inside_pass and self._store is not None:
-                with suppress(RuntimeError):  # a job whose votes are only slow needs no store
-                    self._store.set(_call_key(self._votes), f"{self._votes} {step}")
+        def send() -> None:
+            nonlocal is_sent
+            if self._store is not None and not is_sent:
+                is_sent = True
+                with suppress(RuntimeError):
+                    self._store.set(_call_key(call.vote), msgspec.json.encode(call).decode())
 
-        if self._is_apart:
-            call()
-        with replaced(vars(self._ranks), {"check": call}):
+        if self.has_skipped:
+            send()
+        with replaced(vars(self._ranks), {"check": send}):
             yield
 
     # --- without batches ----------------------------------------------------------------------------
 
-    def leave(self, epoch: int) -> None:
+    def leave(self, epoch: int, step: int, *, was_empty: bool) -> None:
         """This rank's training pass is over. Answer its peers' calls until ``come_back``."""
-        if self._store is None or not self._is_back.is_set() or os.getpid() != self._pid:
+        if self._store is None or os.getpid() != self._pid:  # a loader's worker has copies of the iterators
             return
-        self._epoch, self._is_back = epoch, threading.Event()
-        if self._is_apart:
-            self._count_as_absent(self._store)
-        self._thread = start_thread("procguard-attendance", self._answer, self._store, self._is_back)
+        if self._absence is None:
+            self._absence = _Absence(epoch, step)
+            with suppress(RuntimeError):
+                for key in reversed(self._absence.counters):  # a full count implies that the other is final
+                    self._store.add(key, 1)
+        if self._is_back.is_set():
+            self._is_back = threading.Event()
+            arguments = self._store, self._is_back, was_empty
+            self._thread = start_thread("procguard-attendance", self._answer, *arguments)
 
-    def come_back(self, step: int) -> None:
-        """This rank, which has trained ``step``, is about to train again."""
-        with self._lock:
-            self._is_back.set()
-        if self._store is None or not self._is_counted:
-            return
-        # The first rank to return decides for all, before it lowers the count.
-        self._is_counted, key = False, f"absent/{self._epoch}"
-        are_all_absent = self._store.add(key, 0) == self._ranks.size
-        decision = self._store.compare_set(f"all absent/{self._votes}", "", str(are_all_absent))
-        self._store.add(key, -1)
-        if decision == b"True":  # so the peers' further steps were their own, and this rank never trains them
-            self._skips_until, self._is_apart = step, False
+    def come_back(self, step: int, *, may_evaluate: bool = False) -> None:
+        """This rank reads a loader again. A pass that ``may_evaluate`` ends no step before it has trained."""
+        if not may_evaluate:
+            self._stop_answering()
+        if self._have_all_left_at_different_steps():
+            # The peers' further steps were their own, so the ranks have no common step left to end.
+            self._stop_answering()
+            self._skips_until, self.has_skipped = step, True
 
-    def stop_answering(self) -> None:
+    def close(self) -> None:
         """Training is over, so this rank takes part in every further vote itself."""
-        with self._lock:
-            self._is_back.set()
-        self._skips_until, self._is_counted = -1, False
+        self._stop_answering()
+        self._skips_until = -1
         if self._thread is not None:
             self._thread.join(CLOSE_TIMEOUT_S)
 
-    def _answer(self, store: dist.Store, is_back: threading.Event) -> None:
+    def _have_all_left_at_different_steps(self) -> bool:
+        """End the absence. The first rank to return decides for all, before it lowers the counts."""
+        absence, self._absence, store = self._absence, None, self._store
+        if absence is None or store is None:
+            return False
+        with suppress(RuntimeError):
+            absent, at_this_step = (store.add(key, 0) for key in absence.counters)
+            proposal = str(at_this_step < absent == self._ranks.size)
+            decision = store.compare_set(f"different/{absence.epoch}/{self._votes}", "", proposal)
+            for key in absence.counters:
+                store.add(key, -1)
+            return bool(decision == b"True")
+        return False
+
+    def _stop_answering(self) -> None:
+        if not self._is_back.is_set():
+            with self._lock:
+                self._is_back.set()
+
+    def _answer(self, store: dist.Store, is_back: threading.Event, was_empty: bool) -> None:
+        """A peer at the start of a pass can wait for this rank's next one, unless that has had no batch."""
         is_back.wait(POLL.total_seconds())
         since = time.monotonic()
         with suppress(RuntimeError, ReplicaGroupLost):  # the training thread finds a failed peer itself
             while not is_back.wait(min(INTERVAL_MAX_S, INTERVAL_MIN_S + (time.monotonic() - since) / 10)):
-                if (step := _called_for(store, self._votes + 1)) is not None:
-                    self._discard_vote(store, is_back, step)
+                call = _call_for(store, self._votes + 1)
+                if call is not None and (call.is_inside_pass or was_empty):
+                    self._discard(call, is_back)
                     since = time.monotonic()
 
-    def _discard_vote(self, store: dist.Store, is_back: threading.Event, step: int) -> None:
+    def _discard(self, call: _Call, is_back: threading.Event) -> None:
         with self._lock:
             if not is_back.is_set():
-                self._count_as_absent(store)
                 self._session.discard_vote()
-                self._votes, self._skips_until = self._votes + 1, step
-                self.has_skipped = self._is_apart = True
-
-    def _count_as_absent(self, store: dist.Store) -> None:
-        if not self._is_counted:
-            self._is_counted = True
-            store.add(f"absent/{self._epoch}", 1)
+                self._votes, self._skips_until, self.has_skipped = call.vote, call.step, True
 
 
 def _call_key(vote: int) -> str:
     return f"call/{vote % CALL_KEYS}"
 
 
-def _called_for(store: dist.Store, vote: int) -> int | None:
-    """Return the step of a peer that waits for this vote, if one does."""
+def _call_for(store: dist.Store, vote: int) -> _Call | None:
     if not store.check([_call_key(vote)]):
         return None
-    called, step = map(int, store.get(_call_key(vote)).split())
-    return step if called == vote else None
+    call = _Call(*msgspec.json.decode(store.get(_call_key(vote))))
+    return call if call.vote == vote else None

@@ -249,12 +249,12 @@ class EpochLoop:
             has_left_training_mode and self.step > self._steps_before_epoch
         )
 
-    def pass_ended(self) -> None:
+    def pass_ended(self, *, was_empty: bool) -> None:
         if self._has_begun and not self._is_leaving:
-            self._attendance.leave(self._epoch)
+            self._attendance.leave(self._epoch, self._job_step, was_empty=was_empty)
 
-    def pass_continues(self) -> None:
-        self._attendance.come_back(self._job_step)
+    def pass_continues(self, *, may_evaluate: bool = False) -> None:
+        self._attendance.come_back(self._job_step, may_evaluate=may_evaluate)
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
         if not self._has_begun:
@@ -311,6 +311,7 @@ class EpochLoop:
         """Save a loop that the script has left early."""
         if self._is_closed:
             return
+        self.pass_continues()
         self._stop_training()
         if self._has_unsaved_steps and self._session.is_preempted():
             # The signal may or may not be why the script leaves. From the last snapshot, it decides again.
@@ -325,13 +326,14 @@ class EpochLoop:
 
     def _stop_training(self) -> None:
         self._is_leaving = True
-        self._attendance.stop_answering()
+        self._attendance.close()
 
     @property
     def _has_unsaved_steps(self) -> bool:
         return self._attendance.has_skipped or self._job_step > self._session.step
 
     def _finish(self) -> None:
+        self.pass_continues()
         self._stop_training()
         try:
             if self.loaders.saved is not None and self._has_begun:

@@ -1,4 +1,4 @@
-"""``Checkpointer(loader=...)`` on three ranks whose shards have 4, 7 and 5 batches."""
+"""``Checkpointer(loader=...)`` on three ranks whose shards have different sizes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ pytestmark = pytest.mark.slow
 STEPS = {
     "join": 21,
     "join_with_a_limit": 18,
+    "join_with_accumulation": 15,
+    "join_with_a_shard_that_becomes_empty": 13,
     "stop_with_the_shortest": 12,
     "pad_to_the_longest": 21,
     "cycle": 20,
@@ -26,8 +28,10 @@ def server():
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("data", ["map", "stream"])
-@pytest.mark.parametrize("way", STEPS)
+@pytest.mark.parametrize(
+    ("way", "data"),
+    [(way, data) for way in STEPS for data in ("map", "stream") if data == "stream" or "empty" not in way],
+)
 def test_the_result_is_that_of_plain_pytorch_with_and_without_faults(job, server, way, data):
     world = World(job, server, "uneven", f"{way} {data}")
     expected = world.result("plain", 3)

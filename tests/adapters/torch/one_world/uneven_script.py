@@ -17,20 +17,27 @@ from torch.utils.data import DataLoader, IterableDataset
 from procguard.adapters.torch import Checkpointer
 from tests.adapters.torch.one_world import common
 
-EPOCHS, BATCHES = 3, (4, 7, 5)
+EPOCHS = 3
+BATCHES = {"join_with_accumulation": (9, 10, 10), "cycle": (4, 5, 5)}.get(sys.argv[1], (4, 7, 5))
 
 
 class Shard(IterableDataset):
+    batches = BATCHES[common.rank()]
+
     def __iter__(self):
-        return iter(torch.randn(2 * BATCHES[common.rank()], 4))
+        return iter(torch.randn(2 * self.batches, 4))
+
+
+def update():
+    counts["updates"] += 1
+    common.inject(counts["updates"])
+    optimizer.step()
+    optimizer.zero_grad()
 
 
 def train(batch, weight=1.0):
-    counts["updates"] += 1
-    common.inject(counts["updates"])
-    optimizer.zero_grad()
     (model(batch).square().mean() * weight).backward()
-    optimizer.step()
+    update()
 
 
 def total(flag):
@@ -48,6 +55,21 @@ def join_with_a_limit(epoch):
     with model.join():
         for batch in islice(loader, 6 - (saver.first_batch if saver else 0)):
             train(batch)
+
+
+def join_with_accumulation(epoch):
+    """The longer shards have one more update, which follows their last batch."""
+    optimizer.zero_grad()
+    with model.join():
+        for index, batch in enumerate(loader, saver.first_batch if saver else 0):
+            model(batch).square().mean().backward()
+            if index % 2:
+                update()
+
+
+def join_with_a_shard_that_becomes_empty(epoch):
+    loader.dataset.batches = (4, 0 if common.rank() == 0 else 5, 4)[epoch]
+    join(epoch)
 
 
 def stop_with_the_shortest(epoch):

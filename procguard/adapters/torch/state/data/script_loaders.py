@@ -38,11 +38,11 @@ class Loop(Protocol):
 
     def is_evaluating(self) -> bool: ...
 
-    def pass_ended(self) -> None:
+    def pass_ended(self, *, was_empty: bool) -> None:
         """Called when this rank has no further training batch, although other ranks may have."""
 
-    def pass_continues(self) -> None:
-        """Called before this rank reads a loader for training, and so before ``end_step``."""
+    def pass_continues(self, *, may_evaluate: bool = False) -> None:
+        """Called when a pass begins, and at each request for a training batch."""
 
     def end_step(self, *, is_inside_pass: bool) -> None: ...
 
@@ -129,11 +129,11 @@ class ScriptLoaders:
     def _dropped(self) -> None:
         """``break``, ``islice`` and ``zip`` end a pass without exhausting it."""
         if self._training is not None and self._training[1].has_trained:
-            self._pass_ended()
+            self._pass_ended(self._training[1])
 
-    def _pass_ended(self) -> None:
+    def _pass_ended(self, state: Pass) -> None:
         if threading.get_ident() == self._thread and self._leader() is None:
-            self._loop.pass_ended()
+            self._loop.pass_ended(was_empty=not state.fetched)
 
     def _leader(self) -> FollowedLoader | None:
         return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
@@ -160,8 +160,7 @@ class ScriptLoaders:
             # One rank may only look at a batch. But a generator that cycles through a loader must end every
             # step, because the ranks' passes may end at different ones.
             state.is_evaluation = not is_called_by_generator(2)
-        if not state.is_evaluation:
-            self._loop.pass_continues()  # starting the loader's workers may take long
+        self._loop.pass_continues(may_evaluate=state.is_evaluation)
         owner.latest, batches = state, Batches(owner, state, self._request, self._dropped)
         if self.saved is None:
             owner.begin(batches)
@@ -194,7 +193,7 @@ class ScriptLoaders:
                 owner.fetch(batches)
         except StopIteration:
             if is_training:
-                self._pass_ended()
+                self._pass_ended(state)
             raise
         self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
         return batches.held.popleft()
