@@ -13,7 +13,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
 import msgspec
@@ -37,7 +37,6 @@ CLOSE_TIMEOUT_S = 2.0
 class _Call(NamedTuple):
     vote: int
     step: int
-    is_inside_pass: bool
 
 
 class _Absence(NamedTuple):
@@ -65,6 +64,7 @@ class Attendance:
         self.has_skipped = False
         self._pid, self._votes, self._ended_steps = os.getpid(), 0, 0
         self._skips_until = -1
+        self._uneven_epoch: int | None = None
         self._absence: _Absence | None = None
         self._thread: threading.Thread | None = None
         self._lock, self._is_back = threading.Lock(), threading.Event()
@@ -79,9 +79,10 @@ class Attendance:
             session.skip_step(step)
             return
         session.is_vote_discarded()  # collects the thread's last vote
-        self._votes += 1
+        self._votes, self._uneven_epoch = self._votes + 1, None
         before = session.step
-        with self._calling(_Call(self._votes, step, is_inside_pass)):
+        # Between two passes, this rank just waits, because its peers may still be in their validation.
+        with self._calling(_Call(self._votes, step)) if is_inside_pass else nullcontext():
             if self._ended_steps < FIRST_STEPS or self.has_skipped:
                 self._meet_and_end_step(step)
             else:
@@ -117,7 +118,7 @@ class Attendance:
 
     # --- without batches ----------------------------------------------------------------------------
 
-    def leave(self, epoch: int, step: int, *, was_empty: bool) -> None:
+    def leave(self, epoch: int, step: int) -> None:
         """This rank's training pass is over. Answer its peers' calls until ``come_back``."""
         if self._store is None or os.getpid() != self._pid:  # a loader's worker has copies of the iterators
             return
@@ -128,17 +129,24 @@ class Attendance:
                     self._store.add(key, 1)
         if self._is_back.is_set():
             self._is_back = threading.Event()
-            arguments = self._store, self._is_back, was_empty
-            self._thread = start_thread("procguard-attendance", self._answer, *arguments)
+            self._thread = start_thread("procguard-attendance", self._answer, self._store, self._is_back)
 
-    def come_back(self, step: int, *, may_evaluate: bool = False) -> None:
-        """This rank reads a loader again. A pass that ``may_evaluate`` ends no step before it has trained."""
+    def come_back(self, epoch: int, step: int, *, may_evaluate: bool) -> bool:
+        """This rank reads a loader again. A pass that ``may_evaluate`` ends no step before it has trained.
+
+        Returns True if all ranks now end a step, in place of the last ones of an earlier, uneven epoch.
+        """
         if not may_evaluate:
             self._stop_answering()
-        if self._have_all_left_at_different_steps():
-            # The peers' further steps were their own, so the ranks have no common step left to end.
+        absence, self._absence = self._absence, None
+        if absence is not None and self._have_all_left_at_different_steps(absence):
+            # The peers' further steps were their own, so this rank must not wait until it has trained them.
             self._stop_answering()
-            self._skips_until, self.has_skipped = step, True
+            self._skips_until, self._uneven_epoch, self.has_skipped = step, absence.epoch, True
+        if self._uneven_epoch is None or self._uneven_epoch == epoch:
+            return False
+        self._skips_until, self._uneven_epoch = -1, None
+        return True
 
     def close(self) -> None:
         """Training is over, so this rank takes part in every further vote itself."""
@@ -147,11 +155,10 @@ class Attendance:
         if self._thread is not None:
             self._thread.join(CLOSE_TIMEOUT_S)
 
-    def _have_all_left_at_different_steps(self) -> bool:
+    def _have_all_left_at_different_steps(self, absence: _Absence) -> bool:
         """End the absence. The first rank to return decides for all, before it lowers the counts."""
-        absence, self._absence, store = self._absence, None, self._store
-        if absence is None or store is None:
-            return False
+        store = self._store
+        assert store is not None
         with suppress(RuntimeError):
             absent, at_this_step = (store.add(key, 0) for key in absence.counters)
             proposal = str(at_this_step < absent == self._ranks.size)
@@ -166,14 +173,12 @@ class Attendance:
             with self._lock:
                 self._is_back.set()
 
-    def _answer(self, store: dist.Store, is_back: threading.Event, was_empty: bool) -> None:
-        """A peer at the start of a pass can wait for this rank's next one, unless that has had no batch."""
+    def _answer(self, store: dist.Store, is_back: threading.Event) -> None:
         is_back.wait(POLL.total_seconds())
         since = time.monotonic()
         with suppress(RuntimeError, ReplicaGroupLost):  # the training thread finds a failed peer itself
             while not is_back.wait(min(INTERVAL_MAX_S, INTERVAL_MIN_S + (time.monotonic() - since) / 10)):
-                call = _call_for(store, self._votes + 1)
-                if call is not None and (call.is_inside_pass or was_empty):
+                if (call := _call_for(store, self._votes + 1)) is not None:
                     self._discard(call, is_back)
                     since = time.monotonic()
 

@@ -249,12 +249,14 @@ class EpochLoop:
             has_left_training_mode and self.step > self._steps_before_epoch
         )
 
-    def pass_ended(self, *, was_empty: bool) -> None:
+    def pass_ended(self) -> None:
+        self._has_fetched = True
         if self._has_begun and not self._is_leaving:
-            self._attendance.leave(self._epoch, self._job_step, was_empty=was_empty)
+            self._attendance.leave(self._epoch, self._job_step)
 
     def pass_continues(self, *, may_evaluate: bool = False) -> None:
-        self._attendance.come_back(self._job_step, may_evaluate=may_evaluate)
+        if self._attendance.come_back(self._epoch, self._job_step, may_evaluate=may_evaluate):
+            self._is_step_complete = True
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
         if not self._has_begun:

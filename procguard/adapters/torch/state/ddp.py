@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypedDict
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from procguard.adapters.torch.internals import ddp as internals
@@ -70,6 +71,7 @@ class _Wrapper:
         self._order: list[nn.Parameter] = []
         self._arrivals = Counter[int]()
         self._hooks: list[Any] = []
+        self._has_loaded = False
         if self._depends_on_order and ddp.static_graph and not internals.has_trained(ddp):
             trained = [each for each in ddp.parameters() if each.requires_grad]
             self._hooks = [each.register_post_accumulate_grad_hook(self._count) for each in trained]
@@ -112,9 +114,12 @@ class _Wrapper:
         ddp, parameters = self.ddp, list(self.ddp.parameters())
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
         counts = [int(each) for each in saved["arrivals"].split()]
-        order = [parameters[int(index)] for index in saved["order"].split()]
+        indices = [int(index) for index in saved["order"].split()]
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
+        if not (self._has_loaded or ddp.static_graph):
+            self._has_loaded, indices = True, self._order_of_any_rank(indices, parameters)
+        order = [parameters[index] for index in indices]
         if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
             return  # the script has been edited to train other parameters
         if ddp.static_graph:
@@ -125,6 +130,13 @@ class _Wrapper:
         if order:
             internals.rehearse_backward(ddp, order)
             self.step_ended()
+
+    def _order_of_any_rank(self, own: list[int], parameters: list[nn.Parameter]) -> list[int]:
+        """A rank that has sorted its buckets in ``join()``, without a forward pass, has saved no order."""
+        device = next(each.device for each in parameters if each.requires_grad)
+        indices = torch.tensor(own + [-1] * (len(parameters) - len(own)), device=device)
+        dist.all_reduce(indices, dist.ReduceOp.MAX, self.ddp.process_group)
+        return [index for index in indices.tolist() if index >= 0]
 
     def _repeated(self, parameters: list[nn.Parameter]) -> list[nn.Parameter]:
         return [each for each in parameters for _ in range(self._arrivals[id(each)])]

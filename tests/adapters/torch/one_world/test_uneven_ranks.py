@@ -14,6 +14,7 @@ STEPS = {
     "join_with_a_limit": 18,
     "join_with_accumulation": 15,
     "join_with_a_shard_that_becomes_empty": 13,
+    "join_with_an_empty_shard": 21,
     "stop_with_the_shortest": 12,
     "pad_to_the_longest": 21,
     "cycle": 20,
@@ -37,5 +38,5 @@ def test_the_result_is_that_of_plain_pytorch_with_and_without_faults(job, server
     expected = world.result("plain", 3)
     assert world.result("healthy", 3, CHECKPOINTS="run") == expected
     assert max((job.directory / "healthy/run").glob("step-*")).stem == f"step-{STEPS[way]:09}"
-    assert world.result("stopped", 3, "SIGTERM:3,SIGTERM:4,SIGKILL:11", CHECKPOINTS="run") == expected
+    assert world.result("stopped", 3, "SIGTERM:4,SIGTERM:8,SIGKILL:12", CHECKPOINTS="run") == expected
     assert "differs" not in world.output and "another order" not in world.output

@@ -18,7 +18,8 @@ from procguard.adapters.torch import Checkpointer
 from tests.adapters.torch.one_world import common
 
 EPOCHS = 3
-BATCHES = {"join_with_accumulation": (9, 10, 10), "cycle": (4, 5, 5)}.get(sys.argv[1], (4, 7, 5))
+SIZES = {"join_with_accumulation": (9, 10, 10), "join_with_an_empty_shard": (7, 0, 5), "cycle": (4, 5, 5)}
+BATCHES = SIZES.get(sys.argv[1], (4, 7, 5))
 
 
 class Shard(IterableDataset):
@@ -49,6 +50,9 @@ def join(epoch):
     with model.join():
         for batch in loader:
             train(batch)
+
+
+join_with_an_empty_shard = join
 
 
 def join_with_a_limit(epoch):

@@ -10,7 +10,7 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -38,7 +38,7 @@ class Loop(Protocol):
 
     def is_evaluating(self) -> bool: ...
 
-    def pass_ended(self, *, was_empty: bool) -> None:
+    def pass_ended(self) -> None:
         """Called when this rank has no further training batch, although other ranks may have."""
 
     def pass_continues(self, *, may_evaluate: bool = False) -> None:
@@ -129,11 +129,11 @@ class ScriptLoaders:
     def _dropped(self) -> None:
         """``break``, ``islice`` and ``zip`` end a pass without exhausting it."""
         if self._training is not None and self._training[1].has_trained:
-            self._pass_ended(self._training[1])
+            self._pass_ended()
 
-    def _pass_ended(self, state: Pass) -> None:
+    def _pass_ended(self) -> None:
         if threading.get_ident() == self._thread and self._leader() is None:
-            self._loop.pass_ended(was_empty=not state.fetched)
+            self._loop.pass_ended()
 
     def _leader(self) -> FollowedLoader | None:
         return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
@@ -182,9 +182,9 @@ class ScriptLoaders:
         if not state.fetched:
             state.is_evaluation |= self._loop.is_evaluating()
         is_leading = owner is self._leader()
-        is_training = is_leading and not state.is_evaluation and self.saved is None
+        is_training = not state.is_evaluation and self.saved is None
         try:
-            if is_training:
+            if is_leading and is_training:
                 self._training = owner, state
                 self._loop.pass_continues()
                 if self._loop.is_step_complete:
@@ -193,21 +193,28 @@ class ScriptLoaders:
                 owner.fetch(batches)
         except StopIteration:
             if is_training:
-                self._pass_ended(state)
+                self._pass_ended()
             raise
         self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
         return batches.held.popleft()
 
     def _end_step(self, batches: Batches) -> None:
-        """A step ends only if a batch follows, because scripts do not expect an empty pass after a resume."""
+        """A step ends only if a batch follows, because scripts do not expect an empty pass after a resume.
+
+        The exception is a pass that is empty anyway, since other ranks' passes may not be.
+        """
         owner, state = batches.owner, batches.state
         self._mark_as_trained()
         if self._is_partner_at_end(state) or (owner.is_stateful and state.fetched == owner.length):
             return
         # The first batch is fetched early for another reason: a resume then has contents to compare.
         if not (owner.is_stateful or batches.held or 0 < state.fetched < (owner.length or 0)):
-            owner.fetch(batches, is_ahead=True)
-        self._loop.end_step(is_inside_pass=state.fetched > len(batches.held))
+            with suppress(StopIteration):
+                owner.fetch(batches, is_ahead=True)
+        if not (state.is_exhausted and state.fetched):
+            self._loop.end_step(is_inside_pass=state.fetched > len(batches.held))
+        if state.is_exhausted:
+            raise StopIteration
 
     def _is_partner_at_end(self, leading: Pass) -> bool:
         """Return whether ``zip`` is about to stop because of a shorter loader."""
