@@ -118,7 +118,7 @@ class _Wrapper:
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
         if not (self._has_loaded or ddp.static_graph):
-            self._has_loaded, indices = True, self._order_of_any_rank(indices, parameters)
+            self._has_loaded, indices = True, self._order_of_any_rank(indices, len(parameters))
         order = [parameters[index] for index in indices]
         if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
             return  # the script has been edited to train other parameters
@@ -131,10 +131,9 @@ class _Wrapper:
             internals.rehearse_backward(ddp, order)
             self.step_ended()
 
-    def _order_of_any_rank(self, own: list[int], parameters: list[nn.Parameter]) -> list[int]:
+    def _order_of_any_rank(self, own: list[int], length: int) -> list[int]:
         """A rank that has sorted its buckets in ``join()``, without a forward pass, has saved no order."""
-        device = next(each.device for each in parameters if each.requires_grad)
-        indices = torch.tensor(own + [-1] * (len(parameters) - len(own)), device=device)
+        indices = torch.tensor(own + [-1] * (length - len(own)), device=self.ddp.device)
         dist.all_reduce(indices, dist.ReduceOp.MAX, self.ddp.process_group)
         return [index for index in indices.tolist() if index >= 0]
 
