@@ -51,7 +51,7 @@ REWRITTEN = """
     client.membership.membership client.step.peer_check guard.remote.api lighthouse.roster
     process.log_rotation process.worker remote_agent.core wire.roster_messages
 """
-"""The modules of f66c57f3 that lost names or arguments in 13b36b59. Their paths still import."""
+"""The internal modules of f66c57f3 that lost names or arguments in 13b36b59. Their paths still import."""
 INTERNAL = """
     adapters.observers.attributes adapters.observers.choice adapters.observers.ddp_state
     adapters.observers.loader_tap adapters.observers.other_loaders adapters.observers.position
@@ -99,7 +99,7 @@ def broken_modules(source, tmp_path_factory):
 @pytest.mark.parametrize(
     ("release", "known"),
     [
-        pytest.param("f66c57f3", REWRITTEN, id="f66c57f3", marks=pytest.mark.chaos),
+        pytest.param("f66c57f3", REWRITTEN, id="f66c57f3", marks=pytest.mark.release),
         pytest.param("13b36b59", INTERNAL, id="13b36b59"),
     ],
 )
@@ -109,12 +109,10 @@ def test_modules_behind_old_import_paths_keep_their_names_and_arguments(broken_m
     assert [fact for name in INTERNAL.split() for fact in broken.get(name, ()) if fact.isidentifier()] == []
 
 
-@pytest.mark.chaos
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="13b36b59 rewrote this module without aliases")
 @pytest.mark.parametrize("module", REWRITTEN.split())
-def test_a_rewritten_module_keeps_its_names_and_arguments(broken_modules, module):
-    assert module not in broken_modules("f66c57f3")
+def test_the_path_of_a_rewritten_internal_module_still_imports(module):
+    assert import_module(f"procguard.{module}").__name__.startswith("procguard.")
 
 
 def test_a_generator_order_takes_a_size_and_shuffles_like_the_loader():
