@@ -44,8 +44,3 @@ def launch_variables(kind, source):
 
 def results_in(directory, kind):
     return [json.loads((directory / f"result-{rank}.json").read_text()) for rank in range(RANKS[kind])]
-
-
-def steps_in(directory, kind):
-    """Return the steps that each rank has trained."""
-    return [[*map(int, (directory / f"steps-{rank}").read_text().split())] for rank in range(RANKS[kind])]

@@ -1,6 +1,7 @@
 """Runs the code of earlier releases, which is archived in ``releases/`` so that tests need no Git history.
 
-To record a new release: ``python -m tests.compatibility.release COMMIT``, with all extras and MinIO.
+To record a new release: ``python -m tests.compatibility.release COMMIT``, with all extras and MinIO. Then
+make it ``NEWEST``, and keep its predecessor in the tests' lists of releases.
 """
 
 from __future__ import annotations
@@ -21,12 +22,20 @@ LEGACY = "b3093b4"
 OLDER, PREVIOUS, SECOND_LATEST, LATEST = "25e89d7", "cbe6172f", "ddb7537c", "f66c57f3"
 WITH_JOB_KEY = "13b36b59"
 """Follows ``LATEST``. It is the first release that has job keys and observes a trainer without replicas."""
+NEWEST = "c66d7425"
+"""Follows ``WITH_JOB_KEY``, and is one release apart from the current code. CI tests against it."""
 RECORDERS = {
     "surface.py": "api.json",
     "write_stored_files.py": "stored",
     "write_jobs.py": "jobs.tar.xz",
     "write_one_world_jobs.py": "one_world.tar.xz",
+    "write_program_jobs.py": "programs",
 }
+
+
+def releases_with(record):
+    """Return the releases that have this output of a recorder."""
+    return [release for release in RELEASES if (RECORDS / release / record).exists()]
 
 
 def unpack(release: str, directory: Path) -> Path:

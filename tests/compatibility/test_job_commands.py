@@ -10,12 +10,13 @@ import sys
 
 import pytest
 
-from tests.compatibility.release import WITH_JOB_KEY
+from tests.compatibility.release import NEWEST, WITH_JOB_KEY
+from tests.compatibility.tiers import cases
 from tests.harness.ports import reserve_ports
 
 pytestmark = pytest.mark.slow
 
-PAIRS = [("current", WITH_JOB_KEY), (WITH_JOB_KEY, "current")]
+PAIRS = [("current", NEWEST), (NEWEST, "current"), ("current", WITH_JOB_KEY), (WITH_JOB_KEY, "current")]
 KEY_FILE = "run/.procguard-lease/job.key"
 WORKER = """
 import os, time
@@ -34,9 +35,7 @@ def launch(job, source):
     return lambda release: job.launch(WORKER, *options, PYTHONPATH=source(release))
 
 
-@pytest.mark.parametrize(
-    ("job_release", "other_release"), [PAIRS[0], pytest.param(*PAIRS[1], marks=pytest.mark.chaos)]
-)
+@pytest.mark.parametrize(("job_release", "other_release"), cases(PAIRS, in_ci=[(NEWEST, "current")]))
 def test_status_and_drain_reach_a_job_of_another_release_which_then_relaunches_it(
     job_release, other_release, launch, job, source
 ):
@@ -62,8 +61,7 @@ def test_status_and_drain_reach_a_job_of_another_release_which_then_relaunches_i
     assert sorted(job.lines("started")) == ["0", "0", "1", "1"]
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(("job_release", "other_release"), PAIRS)
+@pytest.mark.parametrize(("job_release", "other_release"), cases(PAIRS, in_ci=[("current", NEWEST)]))
 def test_a_node_joins_with_the_key_that_another_release_has_stored(job_release, other_release, launch, job):
     host = launch(job_release)
     job.until((job.directory / KEY_FILE).exists)

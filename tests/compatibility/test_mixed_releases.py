@@ -13,22 +13,34 @@ import shutil
 
 import pytest
 
-from tests.compatibility.release import HERE, LATEST, LEGACY, OLDER, PREVIOUS, REPOSITORY, WITH_JOB_KEY
+from tests.compatibility.release import (
+    HERE,
+    LATEST,
+    LEGACY,
+    NEWEST,
+    OLDER,
+    PREVIOUS,
+    REPOSITORY,
+    WITH_JOB_KEY,
+)
+from tests.compatibility.tiers import cases
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
 
 TRAINER = HERE / "trainer.py"
+ONE_RELEASE_APART = [(NEWEST, "current"), ("current", NEWEST)]
 PAIRS = [
+    *ONE_RELEASE_APART,
     (WITH_JOB_KEY, "current"),
     ("current", WITH_JOB_KEY),
     (LATEST, "current"),
     ("current", LATEST),
     (PREVIOUS, "current"),
     ("current", PREVIOUS),
-    pytest.param(OLDER, "current", marks=pytest.mark.chaos),
-    pytest.param("current", OLDER, marks=pytest.mark.chaos),
+    (OLDER, "current"),
+    ("current", OLDER),
 ]
 GUARD = """
 import sys, time
@@ -71,8 +83,7 @@ def commits(trainer):
     ]
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(("initial_release", "replacement_release"), PAIRS)
+@pytest.mark.parametrize(("initial_release", "replacement_release"), cases(PAIRS, in_ci=ONE_RELEASE_APART))
 def test_upgrading_or_downgrading_the_lighthouse_during_training_loses_no_step(
     initial_release, replacement_release, start, lighthouse, tmp_path
 ):
@@ -105,7 +116,7 @@ def start_guard_and_worker(start, guard_release, worker_release):
     return guard, start(worker_release, "-c", WORKER, port)
 
 
-@pytest.mark.parametrize(("guard_release", "worker_release"), PAIRS)
+@pytest.mark.parametrize(("guard_release", "worker_release"), cases(PAIRS, in_ci=ONE_RELEASE_APART))
 def test_guard_and_worker_of_different_releases_exchange_heartbeats_and_commands(
     guard_release, worker_release, start
 ):
@@ -121,6 +132,7 @@ def test_legacy_trainer_is_rejected_with_an_upgrade_hint(start, lighthouse):
     server.expect("version mismatch: replica")
 
 
+@pytest.mark.release
 def test_trainer_reports_a_legacy_lighthouse_with_an_upgrade_hint(start, lighthouse):
     lighthouse(LEGACY)
     trainer = start("current", TRAINER, 1)
@@ -134,6 +146,7 @@ def test_guard_logs_a_version_mismatch_once_and_accepts_a_legacy_workers_heartbe
     assert guard.output.count("version mismatch: worker 'w'") == 1
 
 
+@pytest.mark.release
 def test_worker_reports_a_legacy_guard_with_an_upgrade_hint(start):
     _, worker = start_guard_and_worker(start, LEGACY, "current")
     worker.expect("version mismatch: the guard.*Upgrade")
@@ -166,7 +179,13 @@ def next_release(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("lighthouse_release", "survivor_release", "expected_cause"),
-    [("next", "next", "NEW"), ("next", PREVIOUS, "PROCESS_EXIT"), (PREVIOUS, "next", "FALLBACK")],
+    [
+        ("next", "next", "NEW"),
+        ("next", NEWEST, "PROCESS_EXIT"),
+        (NEWEST, "next", "FALLBACK"),
+        pytest.param("next", PREVIOUS, "PROCESS_EXIT", marks=pytest.mark.release),
+        pytest.param(PREVIOUS, "next", "FALLBACK", marks=pytest.mark.release),
+    ],
 )
 def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     lighthouse_release, survivor_release, expected_cause, next_release, start, lighthouse
@@ -176,7 +195,7 @@ def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     The surviving trainer receives the new cause only if both it and the lighthouse run the future release.
     Otherwise it receives a fallback cause that the older release knows.
     """
-    releases = {"next": next_release, PREVIOUS: PREVIOUS}
+    releases = {"next": next_release, NEWEST: NEWEST, PREVIOUS: PREVIOUS}
     lighthouse(releases[lighthouse_release], "--disconnect-grace-ms=4000")
     observer = start(releases[survivor_release], TRAINER, 2, REPLICA_GROUP_ID="1")
     victim = start(next_release, TRAINER, 2, REPLICA_GROUP_ID="3")
@@ -185,7 +204,7 @@ def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     assert observer.expect(r"cause (\w+)\n")[1] == expected_cause
 
 
-@pytest.mark.parametrize(("source_release", "receiver_release"), PAIRS)
+@pytest.mark.parametrize(("source_release", "receiver_release"), cases(PAIRS, in_ci=[(NEWEST, "current")]))
 def test_a_replica_with_some_identical_arrays_heals_from_another_release(
     source_release, receiver_release, start, lighthouse
 ):

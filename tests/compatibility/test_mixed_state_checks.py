@@ -1,12 +1,16 @@
-"""State checks work while the lighthouse or a replica runs the last release without weighted checksums."""
+"""State checks work while the lighthouse or a replica runs an earlier release."""
 
 from __future__ import annotations
 
 import pytest
 
+from tests.compatibility.release import NEWEST
+from tests.compatibility.tiers import cases
+
 pytestmark = pytest.mark.slow
 
 WITHOUT_WEIGHTS = "13b36b59"
+"""The last release without weighted checksums."""
 TRAINER = """
 import sys
 import numpy as np
@@ -31,16 +35,17 @@ manager.shutdown()
 """
 
 
-def test_replicas_of_different_releases_with_equal_states_do_not_diverge(start, lighthouse):
+@pytest.mark.parametrize("release", cases([WITHOUT_WEIGHTS, NEWEST], in_ci=[NEWEST]))
+def test_replicas_of_different_releases_with_equal_states_do_not_diverge(release, start, lighthouse):
     lighthouse("current")
-    releases = [WITHOUT_WEIGHTS, "current"]
+    releases = [release, "current"]
     for trainer in [start(each, "-c", TRAINER, 2, REPLICA_GROUP_ID=i) for i, each in enumerate(releases)]:
         trainer.finish()
         assert "result 1.0 [] 2" in trainer.stdout.text
 
 
-@pytest.mark.parametrize("release", [WITHOUT_WEIGHTS, "current"])
-def test_a_negated_array_is_found_and_healed_with_either_lighthouse(release, start, lighthouse):
+@pytest.mark.parametrize("release", cases([WITHOUT_WEIGHTS, NEWEST, "current"], in_ci=[NEWEST, "current"]))
+def test_a_negated_array_is_found_and_healed_with_each_lighthouse(release, start, lighthouse):
     lighthouse(release)
     faults = {0: [], 1: [], 2: [5]}
     for trainer in [

@@ -154,7 +154,8 @@ def moved_modules(release):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("release", [SECOND_LATEST, LATEST, WITH_JOB_KEY])
-def test_every_module_path_of_the_last_releases_can_be_imported(release):
+def test_every_module_path_of_the_releases_with_full_aliases_can_be_imported(release):
+    """Later releases do not join this list, because internal modules get no more aliases."""
     pytest.importorskip("torch")
     moved = moved_modules(release)
     assert release != "ddb7537c" or "procguard.adapters.torch.ddp" in moved

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
-from tests.compatibility.release import LATEST, LEGACY, OLDER, PREVIOUS, RELEASES, WITH_JOB_KEY
+from tests.compatibility.release import LATEST, LEGACY, NEWEST, OLDER, PREVIOUS, RELEASES, WITH_JOB_KEY
+from tests.compatibility.tiers import cases
 
 pytestmark = pytest.mark.slow
 
@@ -22,20 +25,28 @@ EXAMPLES = [
     ("train_with_lightning.py --steps=5", "lightning", "max_steps=5"),
     ("train_with_transformers.py --epochs=1", "transformers", "train_loss"),
 ]
-SLOW = [
-    (LEGACY, *DDP),
-    *((release, *example) for release in (OLDER, PREVIOUS, LATEST, WITH_JOB_KEY) for example in EXAMPLES),
+ACCELERATE = "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss"
+RUNS = [
+    (LEGACY, DIGITS),
+    (LEGACY, DDP),
+    *product((OLDER, PREVIOUS, LATEST, WITH_JOB_KEY, NEWEST), EXAMPLES),
+    *product((PREVIOUS, LATEST, WITH_JOB_KEY, NEWEST), [ACCELERATE]),
 ]
-SLOW += [
-    (each, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss")
-    for each in (PREVIOUS, LATEST, WITH_JOB_KEY)
-]
+IN_CI = [(LEGACY, DIGITS), (NEWEST, DIGITS)]
+
+
+def case(release, example):
+    _, package, _ = example
+    marks = [] if (release, example) in IN_CI else [pytest.mark.release]
+    if package not in ("numpy", "torch"):
+        marks.append(pytest.mark.integration)
+    return pytest.param(release, *example, marks=marks)
 
 
 @pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 @pytest.mark.parametrize(
     ("release", "command", "required_package", "expected_output"),
-    [(LEGACY, *DIGITS), *(pytest.param(*case, marks=pytest.mark.chaos) for case in SLOW)],
+    [case(release, example) for release, example in RUNS],
 )
 def test_training_example_from_an_earlier_release_runs_to_completion(
     release, command, required_package, expected_output, source, start, lighthouse
@@ -50,7 +61,7 @@ def test_training_example_from_an_earlier_release_runs_to_completion(
     )
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", cases(RELEASES, in_ci=[LEGACY, NEWEST]))
 def test_worker_example_from_an_earlier_release_runs_and_exits_cleanly_on_sigterm(release, source, start):
     worker = start("current", source(release) / "examples" / "guarded_worker.py", PROCGUARD_TASKS='["a"]')
     worker.expect("working on a")

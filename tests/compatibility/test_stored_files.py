@@ -14,9 +14,8 @@ import pytest
 from procguard.config import ConfigLoader, load_lighthouse_config
 from procguard.core import StateManager
 from procguard.lighthouse.epoch_file import EpochFile
-from tests.compatibility.release import HERE, RECORDS, RELEASES
-
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
+from tests.compatibility.release import HERE, NEWEST, RECORDS, RELEASES
+from tests.compatibility.tiers import cases
 
 
 @pytest.fixture
@@ -24,7 +23,7 @@ def stored_files_dir(release, tmp_path):
     return shutil.copytree(RECORDS / release / "stored", tmp_path / "stored")
 
 
-@pytest.mark.core
+@pytest.mark.parametrize("release", RELEASES)
 def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rewritten(stored_files_dir):
     for _ in range(2):
         with closing(StateManager(stored_files_dir / "state.json")) as state:
@@ -37,13 +36,13 @@ def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rew
             state.update_worker_state("other", note="forces a write")
 
 
-@pytest.mark.core
+@pytest.mark.parametrize("release", RELEASES)
 def test_lighthouse_increments_the_start_counter_that_an_earlier_release_stored(stored_files_dir):
     with closing(EpochFile(stored_files_dir / "lighthouse", wall_clock_ms=1)) as file:
         assert (file.epoch, file.corrupt_file_path) == (1_800_000_000_001, None)
 
 
-@pytest.mark.core
+@pytest.mark.parametrize("release", RELEASES)
 def test_config_files_shipped_with_an_earlier_release_load_without_errors(release, source):
     configs = source(release) / "configs"
     assert load_lighthouse_config(configs / "lighthouse.yaml").port == 29510
@@ -51,7 +50,8 @@ def test_config_files_shipped_with_an_earlier_release_load_without_errors(releas
         assert not ConfigLoader(configs / name).check()[1]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.parametrize("release", cases(RELEASES, in_ci=[NEWEST]))
 def test_training_resumes_with_auth_keys_and_a_checkpoint_from_an_earlier_release(
     release, start, lighthouse, tmp_path
 ):

@@ -14,7 +14,8 @@ from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import format_of
 from procguard.snapshots.storage.locations import locate, storage_at
-from tests.compatibility.release import HERE, RECORDS, WITH_JOB_KEY
+from tests.compatibility.release import HERE, NEWEST, RECORDS, WITH_JOB_KEY, releases_with
+from tests.compatibility.tiers import cases
 from tests.harness.job import PROCGUARD_RUN
 from tests.snapshots.conftest import (  # noqa: F401  # fixtures
     azure_url,
@@ -25,7 +26,9 @@ from tests.snapshots.conftest import (  # noqa: F401  # fixtures
     url,
 )
 
-pytestmark = pytest.mark.parametrize("release", [path.parent.name for path in RECORDS.glob("*/jobs.tar.xz")])
+RELEASES = releases_with("jobs.tar.xz")
+WITHOUT_OUTCOME = {(WITH_JOB_KEY, "directory"), (WITH_JOB_KEY, "bucket"), ("c66d7425", "bucket")}
+"""The launchers of these jobs, which have only one node, released the lease without storing an outcome."""
 
 
 @pytest.fixture
@@ -44,6 +47,7 @@ def printed(*words):
     return json.loads(result.stdout)
 
 
+@pytest.mark.parametrize("release", RELEASES)
 def test_everything_opens(release, released_report, place):  # noqa: F811
     assert printed("checkpoints", "verify", place)["ok"]
     assert printed("checkpoints", "list", place)["finished"] is False
@@ -51,7 +55,7 @@ def test_everything_opens(release, released_report, place):  # noqa: F811
     assert format_of(directory.read(directory.steps()[0])[0]) == (1 if "://" in place else 2)
     lease = read_lease(locate(place))
     assert lease.is_released and lease.address
-    if release == WITH_JOB_KEY:  # it stored no outcome for this job, which has only one node
+    if (release, "bucket" if "://" in place else "directory") in WITHOUT_OUTCOME:
         assert lease.outcome is None and lease.key
     else:
         assert lease.outcome.outcome.name == "STOPPED"
@@ -78,6 +82,7 @@ def adopt_rounding(checkpoint, layer, optimizer):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("release", cases(RELEASES, in_ci=[NEWEST]))
 def test_the_job_continues_to_the_weights_of_plain_pytorch(released_report, place, job):  # noqa: F811
     pytest.importorskip("torch")
     from tests.compatibility import stored_job
