@@ -23,13 +23,9 @@ import click
 import procguard
 
 PACKAGE = Path(procguard.__file__).parent
-DOCUMENTED = """
-    adapters.collective cli.lighthouse_status client.stack_dumps env errors exit_codes messages status
-    supervisor.state wire.messages wire.snapshot_messages
-"""
-"""Modules without ``__all__`` that the docs or examples of a release import."""
+PAGE = Path(__file__).parents[2] / "docs/reference/public-modules.md"
 INTERNAL = {"Size", "book_of", "with_book", "with_workers", "optional_fields"}
-"""Names in the ``DOCUMENTED`` modules that are implementation details, not public API."""
+"""Names in public modules without ``__all__`` that are implementation details, not public API."""
 COMMANDS = {
     "main": "procguard",
     "lighthouse.cli": "procguard-lighthouse",
@@ -37,6 +33,12 @@ COMMANDS = {
     "guard.remote_agent.cli": "procguard-worker",
 }
 """By module, of which each release has some."""
+
+
+def public_modules():
+    """Return the names in the first column of the table in ``PAGE``."""
+    rows = [line for line in PAGE.read_text(encoding="utf-8").splitlines() if line.startswith("|")]
+    return sorted(name for row in rows for name in re.findall(r"`(.+?)`", row.split("|")[1]))
 
 
 def has_module(name):
@@ -186,11 +188,9 @@ def snapshot():
     ):
         for fact in facts:
             sections[section].setdefault(re.match(subject, fact)[0], []).append(fact)
-    for path in sorted(PACKAGE.rglob("*.py")):
-        name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
-        if "\n__all__ = " in path.read_text() or name.removeprefix("procguard.") in DOCUMENTED.split():
-            module = import_module(name)
-            sections[name] = {each: module_facts(module, [each]) for each in public_names(module)}
+    for name in public_modules():
+        module = import_module(name)
+        sections[name] = {each: module_facts(module, [each]) for each in public_names(module)}
     return sections
 
 
