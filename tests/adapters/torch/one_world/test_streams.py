@@ -84,6 +84,19 @@ class ForgetsItsBuffer(Counting):
         yield from buffer
 
 
+class LoadsOneBatchCorrectly(Counting):
+    """Only the later samples show the error, because all of its variables have the right values."""
+
+    def __iter__(self):
+        correct_until = getattr(self, "correct_until", SAMPLES)
+        for sample in super().__iter__():
+            yield {"x": -sample["x"]} if self.position > correct_until else sample
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.correct_until = self.position + BATCH_SIZE
+
+
 class FailsToLoad(Counting):
     def load_state_dict(self, state):
         self.position = 7
@@ -246,6 +259,7 @@ LOADERS = {
         StateInIterator,
         Stateless,
         ForgetsItsBuffer,
+        LoadsOneBatchCorrectly,
         FailsToLoad,
         StopsEarly,
         HoldsBackRareSamples,

@@ -37,7 +37,7 @@ def launcher(request, monkeypatch):
     return running
 
 
-def train(directory, faults, snapshot_every=1, spoils_momentum_at=None):
+def train(directory, faults, snapshot_every=1, spoils_momentum_at=None, last_step=12):
     """``faults`` has a value for one element of the gradient, by step. Also returns the resumed step."""
     torch.manual_seed(0)
     model = nn.Linear(4, 4)
@@ -45,7 +45,7 @@ def train(directory, faults, snapshot_every=1, spoils_momentum_at=None):
     first = None
     with suppress(Crash), Checkpointer(directory, model, optimizer, snapshot_every=snapshot_every) as saver:
         first = saver.step
-        for step in range(first + 1, 13):
+        for step in range(first + 1, last_step + 1):
             optimizer.zero_grad()
             model(torch.randn(2, 4)).softmax(1)[:, 0].sum().backward()
             model.weight.grad[3, 3] += faults.get(step, 0)
@@ -75,6 +75,13 @@ def test_a_snapshot_whose_optimizer_state_has_caused_the_nan_is_dropped(tmp_path
     monkeypatch.setattr(Snapshotter, "request_restart", request_and_close)
     train(tmp_path / "run", {})
     assert train(tmp_path / "run", {}) == (7, train(tmp_path / "healthy", {})[1])
+
+
+def test_a_nan_in_the_first_step_after_a_resume_goes_back_to_the_resumed_state(tmp_path, launcher):
+    train(tmp_path / "run", {}, last_step=5)
+    train(tmp_path / "run", {6: torch.nan})
+    assert len(launcher.reasons) == 1
+    assert train(tmp_path / "run", {}) == (5, train(tmp_path / "healthy", {})[1])
 
 
 def test_a_nan_at_a_later_step_is_another_fault(tmp_path, launcher):
