@@ -3,9 +3,9 @@
 PYTHON ?= python3
 # One more worker than cores, because many tests wait for other processes.
 PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist worksteal
-CHAOS_SAMPLE ?= 3
 VENV := .venv
 BIN := $(VENV)/bin
+PYTEST := $(BIN)/python -m pytest -q --require-dependencies
 READY := $(VENV)/.ready
 TORCH_READY := $(VENV)/.torch-ready
 INTEGRATIONS_READY := $(VENV)/.integrations-ready
@@ -26,7 +26,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and
 # Where this is set, each of the hundreds of processes that the tests start compiles all our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo example help test check bench chaos screenshots lint format clean
+.PHONY: demo example help test check bench screenshots lint format clean
 .NOTPARALLEL: # the tests measure nothing, but their summary should be the last thing said
 
 demo: $(READY) ## Train four replicas, kill one, and watch the job recover
@@ -42,23 +42,18 @@ $(VENV)/.example-ready: pyproject.toml $(TORCH_READY)
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-20s %s\n", $$1, $$2 }' Makefile
 
-# tests/parts.py selects the tests of each part.
+# docs/project/testing.md explains the three tiers.
 test: $(COMPILED) ## Test the core and the PyTorch adapter, without their slow tests
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=core
+	$(PYTEST) --tier=core $(PARALLEL)
 
-.PHONY: test-all test-rest test-integrations test-environments test-without-torch test-fast test-oldest
+.PHONY: test-all test-rest test-environments test-without-torch test-fast test-oldest
 .PHONY: nemesis release-check
 
-# Adds the slow tests, the frameworks, torchft, the browser, Slurm and promtool, and fails if one is missing.
-# It also runs a few of the chaos tests, and other ones for each commit.
-test-all: $(ALL_COMPILED) ## Also run the slow tests, the integrations and a chaos sample (needs root)
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=all --chaos-sample=$(CHAOS_SAMPLE)
+test-all: test test-rest ## Also run the slow tests and the integrations, as CI does (needs root)
 
 test-rest: $(ALL_COMPILED) ## Run only what test-all adds to test
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest --chaos-sample=$(CHAOS_SAMPLE)
-
-test-integrations: $(ALL_COMPILED) ## Test the frameworks, torchft, the dashboard and Slurm (needs root)
-	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
+	$(PYTEST) --tier=ci -m 'not alone' $(PARALLEL)
+	$(PYTEST) --tier=ci -m alone
 
 # The built wheel, in temporary environments. The first run downloads about 3 GB for the oldest PyTorch.
 test-environments: $(READY) ## Test the built wheel on the oldest and the newest Python
@@ -120,14 +115,6 @@ check: lint test ## Run lint and test, before you submit a change
 bench: $(PEERS)/.ready ## Run the benchmarks (needs an idle machine)
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
-# torchft's tests run alone, because their lighthouse waits only 0.1 s for a replica.
-chaos: $(INTEGRATIONS_READY) ## Run the long fault injection, soak and fuzz tests
-	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) --ignore tests/test_torchft_own.py
-	$(BIN)/python -m pytest -q -m chaos tests/test_torchft_own.py
-	$(BIN)/python -m benchmarks.soak
-	$(BIN)/python -m fuzz.codec
-	$(BIN)/python -m fuzz.live
-
 nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs root)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
@@ -136,10 +123,10 @@ nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs roo
 	$(BIN)/python -m nemesis --overlap
 	$(BIN)/python -m nemesis --one-world
 
-# The environments, and then a 20-minute sample of chaos and nemesis. SEED=n repeats one.
-release-check: $(INTEGRATIONS_READY) ## Run test-environments and a sample of chaos and nemesis (needs root)
-	CI=true $(MAKE) test-environments
-	$(BIN)/python -m tests.release_check $(SEED:%=--seed=%) $(MINUTES:%=--minutes=%) $(PARALLEL)
+# PART=one-world runs one part. SEED=n repeats the inputs of the fuzzers and nemesis.
+release-check: $(ALL_COMPILED) ## Run every test that CI leaves out, the fuzzers and nemesis (needs root)
+	$(if $(filter cuda,$(or $(PART),cuda)),$(MAKE) $(CUDA)/.ready)
+	$(BIN)/python -m tests.release_check $(PART) $(SEED:%=--seed=%)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
 .PHONY: test-cuda
@@ -216,12 +203,12 @@ $(TORCH_READY):
 # Compiles the tests and what they import. Otherwise all test workers would do that at the same time.
 # A collection error is left for the test run to report.
 $(COMPILED): $(TORCH_READY) $(READY)
-	-$(BIN)/python -m pytest --collect-only --part=core >/dev/null
+	-$(BIN)/python -m pytest --collect-only --tier=core >/dev/null
 	-$(BIN)/python -c 'import $(LATE_IMPORTS), sklearn.datasets'
 	touch $@
 
 $(ALL_COMPILED): $(INTEGRATIONS_READY)
-	-$(BIN)/python -m pytest --collect-only --part=all >/dev/null
+	-$(BIN)/python -m pytest --collect-only --tier=all >/dev/null
 	touch $@
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.

@@ -9,6 +9,7 @@ import tempfile
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal import conjecture
 
 from tests.harness.job import Job
 from tests.harness.ports import release_ports
@@ -17,7 +18,7 @@ from tests.harness.seeds import SEED
 from tests.harness.training import Training
 from tests.lighthouse.running import PATIENT, Lighthouse
 
-pytest_plugins = ["tests.parts", "tests.time_limit"]
+pytest_plugins = ["tests.tiers", "tests.time_limit"]
 
 # A developer's settings must not affect the tests or the processes that they start.
 for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORCHFT_", "REPLICA_"))]:
@@ -118,3 +119,8 @@ def quick_start_of_subprocesses():
 # derandomize, and reject the run's seed.
 settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True, derandomize=False)
 settings.load_profile("procguard")
+
+# Newer Hypothesis versions also draw the literals of our imported modules. A test's examples would then
+# depend on unrelated edits, and on the tests that its worker has run before. No setting turns that off.
+if hasattr(providers := getattr(conjecture, "providers", None), "_get_local_constants"):
+    providers._get_local_constants = providers.Constants

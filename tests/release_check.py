@@ -1,13 +1,11 @@
-"""Runs a seeded sample of the chaos tests and of the nemesis jobs within a time budget.
+"""Runs the release check: every test that CI leaves out, other environments, the fuzzers and nemesis.
 
-The seed fixes the order, and the budget decides how far the run gets. Nothing is interrupted: each phase
-stops starting work early enough for the last test to end. This module is also the pytest plugin that samples.
+Each part takes under 30 minutes on two cores. Only the fuzzers and nemesis draw new seeds.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 import random
 import shlex
 import subprocess
@@ -16,81 +14,80 @@ import time
 
 import pytest
 
-TORCHFT = "tests/test_torchft_own.py"
-"""Runs alone, because torchft's tests wait only 0.1 s for a replica."""
-CHAOS_SHARE, TORCHFT_SHARE = 0.35, 0.025
-"""The parts of the budget during which these tests may start."""
-NEMESIS_UNTIL = 0.8
-"""No nemesis job starts after this part of the budget, except for one batch of each kind."""
+from procguard.system.kernel_calls import sched_getaffinity
+
+TEST_PATHS = {
+    "one-world": ["tests/adapters/torch/one_world", "tests/adapters/auto", "tests/no_harm"],
+    "loop-table": ["tests/adapters/table"],
+    "adapters": ["tests/adapters"],
+    "launcher": ["tests/agent", "tests/hook", "tests/snapshots"],
+    "compatibility": ["tests/compatibility", "tests/docs"],
+    "chaos": ["tests/chaos", "tests/slurm"],
+    "rest": ["tests"],
+}
+"""A test belongs to the first part that contains its file, so the last part leaves none out."""
+PARTS = (*TEST_PATHS, "cuda", "environments", "fuzz", "nemesis")
+NEMESIS_MODES = ([], ["--checkpoints"], ["--nodes"], ["--bucket"], ["--overlap"], ["--one-world"])
 NEMESIS_SEEDS = range(1, 10_000)
-DEADLINE = pytest.StashKey[float]()
+PYTHON = (sys.executable, "-m")
+CUDA_PYTHON = (".venv-cuda/bin/python", "-m")
 
 
-def pytest_addoption(parser):
-    parser.addoption("--sample-seed", type=int, default=0, help="Shuffle the tests with this seed.")
-    parser.addoption("--sample-seconds", type=float, default=60, help="Skip the tests left after this time.")
+def paths_of(part):
+    """Return the arguments with which pytest collects the files of a part."""
+    ignored = []
+    for name, paths in TEST_PATHS.items():
+        if name == part:
+            return [*paths, *ignored]
+        ignored += [f"--ignore={path}" for path in paths]
+    raise KeyError(part)
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config, items):
-    random.Random(config.option.sample_seed).shuffle(items)
+def commands(part, seed, workers):
+    if part in TEST_PATHS:
+        tests = *PYTHON, "pytest", "-q", "--tier=release", "--require-dependencies", *paths_of(part)
+        yield *tests, "-m", "not alone", f"-n{workers}", "--dist=worksteal"
+        yield *tests, "-m", "alone"
+    elif part == "cuda":
+        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-n2"
+    elif part == "environments":
+        yield "env", "CI=true", *PYTHON, "tests.environments"
+        yield *PYTHON, "tests.environments.transformers_versions"
+    elif part == "fuzz":
+        yield *PYTHON, "fuzz.codec", f"--seed={seed}"
+        yield *PYTHON, "fuzz.live", f"--seed={seed}"
+        yield *PYTHON, "benchmarks.soak"
+    else:
+        generator = random.Random(seed)
+        for mode in NEMESIS_MODES:
+            yield *PYTHON, "nemesis", *mode, "--seed", *map(str, generator.sample(NEMESIS_SEEDS, 2))
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item):
-    if DEADLINE not in item.config.stash:
-        item.config.stash[DEADLINE] = time.monotonic() + item.config.option.sample_seconds
-    elif time.monotonic() > item.config.stash[DEADLINE]:
-        pytest.skip("not in the sample")
+def passes(command):
+    print(shlex.join(command), flush=True)
+    status = subprocess.call(command)
+    return status == 0 or (command[-1] == "alone" and status == pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
-def commands(seed, budget_s, pytest_arguments, elapsed_s):
-    """Yield the arguments of each ``python -m`` command, after the previous one has ended."""
-    sample = "pytest", "-q", "-m", "chaos", "-p", "tests.release_check", f"--sample-seed={seed}"
-    yield *sample, f"--sample-seconds={CHAOS_SHARE * budget_s:g}", f"--ignore={TORCHFT}", *pytest_arguments
-    yield *sample, f"--sample-seconds={TORCHFT_SHARE * budget_s:g}", TORCHFT
-    generator = random.Random(seed)
-
-    def nemesis(*options):
-        return "nemesis", *options, "--seed", *map(str, generator.sample(NEMESIS_SEEDS, 2))
-
-    yield nemesis("--checkpoints")
-    yield nemesis("--overlap")
-    yield nemesis("--one-world")
-    yield nemesis()
-    while elapsed_s() < NEMESIS_UNTIL * budget_s:
-        yield nemesis()
-
-
-def main():
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.release_check",
-        description=__doc__,
-        epilog="Other arguments go to pytest.",
-        allow_abbrev=False,
-    )
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="default: a random one")
-    parser.add_argument("--minutes", type=float, default=20, help="the budget (default: %(default)s)")
-    options, pytest_arguments = parser.parse_known_args()
-    if not options.minutes > 0:
-        parser.error(f"--minutes must be a positive number, got {options.minutes}.")
-    print(f"Release check with SEED={options.seed}", flush=True)
-    start, failed = time.monotonic(), []
-    environ = os.environ | {"TEST_SEED": str(options.seed)}
-    for words in commands(
-        options.seed, 60 * options.minutes, pytest_arguments, lambda: time.monotonic() - start
-    ):
-        line = f"TEST_SEED={options.seed} python -m {shlex.join(words)}"
-        print(line, flush=True)
-        if (status := subprocess.call([sys.executable, "-m", *words], env=environ)) != 0:
-            failed.append(line)
-        if words[0] == "nemesis" and status == 2:  # This machine cannot run it.
-            break
-    outcome, minutes = "failed" if failed else "passed", (time.monotonic() - start) / 60
-    print(
-        f"Release check with SEED={options.seed} {outcome} after {minutes:.1f} minutes", *failed, sep="\n  "
-    )
-    return int(bool(failed))
+def main(arguments=None):
+    parser = argparse.ArgumentParser(prog="python -m tests.release_check", description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all)")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="default: a new one")
+    parser.add_argument("--workers", type=int, default=len(sched_getaffinity()) + 2, help="of pytest")
+    options = parser.parse_args(arguments)
+    if unknown := [part for part in options.parts if part not in PARTS]:
+        parser.error(f"{unknown[0]!r} is not a part. Choose from {', '.join(PARTS)}.")
+    summary = []
+    has_failed = False
+    for part in options.parts or PARTS:
+        began_at = time.monotonic()
+        failed = [command for command in commands(part, options.seed, options.workers) if not passes(command)]
+        minutes = (time.monotonic() - began_at) / 60
+        summary.append(f"{part}: {'failed' if failed else 'passed'} after {minutes:.1f} minutes")
+        summary += [f"  {shlex.join(command)}" for command in failed]
+        has_failed |= bool(failed)
+    print(f"Release check with SEED={options.seed}", *summary, sep="\n")
+    return int(has_failed)
 
 
 if __name__ == "__main__":

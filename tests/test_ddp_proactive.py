@@ -26,7 +26,7 @@ from tests.harness.process import REPOSITORY, Process
 from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = [pytest.mark.slow, pytest.mark.rotating]
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 if importlib.util.find_spec("torch") is None:  # only the trainers import it
     pytest.skip("PyTorch is not installed: pip install '.[torch]'", allow_module_level=True)
@@ -178,7 +178,6 @@ def commands_of_the_readme() -> list[list[str]]:
     return [shlex.split(line) for line in lines if line.startswith("PROCGUARD_")]
 
 
-@pytest.mark.chaos
 def test_the_torchrun_commands_in_the_example_readme_train_to_completion(tmp_path: Path) -> None:
     """Replica 0 leaves mid-training, and replica 1 is notified and finishes.
 

@@ -262,7 +262,7 @@ def make_job() -> Iterator[Callable[..., Replicas]]:
         yield make
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("corrupted")
 @pytest.mark.core
 @pytest.mark.parametrize(
     ("fault", "timeout", "expected_log_pattern"),

@@ -25,7 +25,7 @@ from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse, Running
 from tests.trainer_job import Trainer, TrainerJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 FLAGS = ("--bind=0.0.0.0", "--heartbeat-timeout-ms=2000")
 
@@ -79,6 +79,7 @@ def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
     job.check()
 
 
+@pytest.mark.release
 def test_a_job_with_keys_survives_a_lighthouse_restart(
     job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
@@ -122,6 +123,7 @@ def test_only_an_operator_can_evict_a_replica(job: TrainerJob, trainers: list[Tr
     job.check()
 
 
+@pytest.mark.release
 def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
     job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
@@ -145,6 +147,7 @@ def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
     job.check()
 
 
+@pytest.mark.release
 def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the_replica(
     job: TrainerJob, trainers: list[Trainer], keys: Keys
 ) -> None:
@@ -166,12 +169,14 @@ def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.release
 def test_the_status_command_fails_without_a_key_and_suggests_setting_procguard_keys(job: TrainerJob) -> None:
     shown = procguard(job, "status", "--timeout=0.2")
     assert shown.exit_code == 1
     assert "set PROCGUARD_KEYS" in shown.stderr
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("trainer_has_key", [False, True])
 def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
     keys: Keys, tmp_path: Path, trainer_has_key: bool
@@ -195,6 +200,7 @@ def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
         lighthouse.error_line("PROCGUARD_KEYS")
 
 
+@pytest.mark.release
 def test_a_lighthouse_does_not_start_on_0_0_0_0_without_keys_or_the_insecure_flag(keys: Keys) -> None:
     """It also does not start if its key directory lacks ``lighthouse.key``."""
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
@@ -208,6 +214,7 @@ def test_a_lighthouse_does_not_start_on_0_0_0_0_without_keys_or_the_insecure_fla
         assert "has no lighthouse.key" in lighthouse.rest_of_errors()
 
 
+@pytest.mark.release
 def test_both_ranks_of_a_replica_group_commit_steps_with_a_shared_member_key(
     job: TrainerJob, keys: Keys
 ) -> None:

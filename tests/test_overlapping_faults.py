@@ -35,12 +35,14 @@ def suspended(training, lighthouse):
     return lighthouse.frozen()
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("outage", [cut_off, suspended])
 @pytest.mark.parametrize(
     "steps_after_heal",
-    [pytest.param(0, marks=NO_LEASE_AFTER_A_HEAL), pytest.param(STEPS_UNTIL_LEASE, marks=pytest.mark.chaos)],
+    [
+        pytest.param(0, marks=NO_LEASE_AFTER_A_HEAL),
+        pytest.param(STEPS_UNTIL_LEASE, marks=pytest.mark.release),
+    ],
 )
 def test_training_continues_through_a_lighthouse_outage_after_a_heal(training, outage, steps_after_heal):
     training.use_hosts(3)

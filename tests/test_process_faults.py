@@ -43,7 +43,7 @@ from procguard.wire.snapshot_messages import MemberState
 from tests.harness.ports import reserve_ports
 from tests.trainer_job import Trainer, TrainerJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+pytestmark = pytest.mark.slow
 
 REPLICAS = ("0", "1", "2")
 
@@ -144,6 +144,7 @@ def test_each_kind_of_trainer_exit_is_reported_to_the_survivors_with_its_cause(
     victims[-1].process.close()  # the trainer that called exec() is still running
 
 
+@pytest.mark.release
 def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -158,6 +159,7 @@ def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
     job.await_training(*survivors)
 
 
+@pytest.mark.release
 def test_replacement_trainers_train_together_after_all_trainers_are_killed(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -170,6 +172,7 @@ def test_replacement_trainers_train_together_after_all_trainers_are_killed(
 # --- Lighthouse failures ---
 
 
+@pytest.mark.subset("same state")
 @pytest.mark.parametrize("empty_state_dir", [False, True], ids=["same state", "empty state"])
 def test_trainers_survive_a_lighthouse_restart(
     job: TrainerJob, trainers: list[Trainer], empty_state_dir: bool
@@ -182,6 +185,7 @@ def test_trainers_survive_a_lighthouse_restart(
     assert [trainer.incarnation for trainer in trainers] == before
 
 
+@pytest.mark.release
 def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -197,6 +201,7 @@ def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
     job.await_training(*survivors)
 
 
+@pytest.mark.release
 def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -209,6 +214,7 @@ def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(
     job.await_training(*survivors, replacement)
 
 
+@pytest.mark.release
 def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_resumed(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -247,6 +253,7 @@ def test_a_killed_listener_is_replaced_and_the_new_listener_reports_exits(
     job.await_training(*survivors)
 
 
+@pytest.mark.release
 def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -262,6 +269,7 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(
     job.await_training(*trainers)
 
 
+@pytest.mark.release
 def test_a_trainer_killed_together_with_its_listener_is_reported(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -276,6 +284,7 @@ def test_a_trainer_killed_together_with_its_listener_is_reported(
 # --- Suspended trainers ---
 
 
+@pytest.mark.subset("SIGSTOP")
 @pytest.mark.parametrize("signum", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
 def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
     job: TrainerJob, trainers: list[Trainer], signum: signal.Signals
@@ -291,6 +300,7 @@ def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
     assert len(victim.events_of("healed")) > healed
 
 
+@pytest.mark.release
 def test_a_trainer_suspended_for_less_than_the_heartbeat_timeout_is_not_evicted(tmp_path: Path) -> None:
     with TrainerJob(
         tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
@@ -310,6 +320,7 @@ def test_a_trainer_suspended_for_less_than_the_heartbeat_timeout_is_not_evicted(
 # --- Progress timeouts ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("hang_code", ["spin()", "hold_the_gil()"])
 def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_when_it_resumes(
     tmp_path: Path, hang_code: str
@@ -330,6 +341,7 @@ def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_w
         job.check()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "hang_code",
     ["spin(manager.report_progress)", "with manager.pause_progress('an evaluation'): spin()"],
@@ -377,6 +389,7 @@ def pause_mid_transfer(job: TrainerJob, mark: Path) -> tuple[list[Trainer], Trai
     return trainers, source, joiner
 
 
+@pytest.mark.subset("SIGKILL")
 @pytest.mark.parametrize(
     ("signum", "cause"),
     [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGSTOP, "process stopped (SIGSTOP)")],
@@ -401,6 +414,7 @@ def test_a_joining_trainer_heals_from_another_peer_if_its_source_fails_mid_trans
         job.check()
 
 
+@pytest.mark.release
 def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_transfer(
     tmp_path: Path,
 ) -> None:
@@ -419,6 +433,7 @@ def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_t
 # --- Multiple jobs ---
 
 
+@pytest.mark.release
 def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids(tmp_path: Path) -> None:
     with TrainerJob(tmp_path) as job:
         ours = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train")
@@ -445,6 +460,7 @@ def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids
 # --- Child processes ---
 
 
+@pytest.mark.release
 def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_failure(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -460,6 +476,7 @@ def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_fa
     assert [trainer.incarnation for trainer in trainers] == before
 
 
+@pytest.mark.release
 def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_running(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -488,6 +505,7 @@ def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_runni
 # --- Without proactive recovery ---
 
 
+@pytest.mark.release
 def test_with_proactive_recovery_disabled_survivors_of_a_kill_keep_training_without_being_notified(
     job: TrainerJob,
 ) -> None:
@@ -515,6 +533,7 @@ def http_server() -> Iterator[int]:
         thread.join()
 
 
+@pytest.mark.release
 def test_a_misconfigured_trainer_exits_with_a_single_error_that_names_the_problem(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -605,6 +624,7 @@ FRAMES = {
 }
 
 
+@pytest.mark.release
 def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
     job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -629,6 +649,7 @@ def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
     assert [len(trainer.events_of("step", committed=False)) for trainer in trainers] == steps
 
 
+@pytest.mark.release
 def test_a_late_heartbeat_or_reconnect_does_not_revive_a_replica_that_was_marked_as_failed(
     job: TrainerJob,
 ) -> None:

@@ -8,7 +8,7 @@ from nemesis.hosts import Names
 from nemesis.network import address
 from tests.harness.job import TORCHRUN
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 
 def static(host):
@@ -23,6 +23,7 @@ def separate_lighthouse(host):
     return "--nnodes=2", "--rdzv-backend=procguard", f"--rdzv-endpoint={address(2)}", "--rdzv-id=x"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("replicas", "workers"),
     [(2, 2), (1, 1)],
@@ -36,6 +37,7 @@ def test_replicas_train_if_each_host_name_is_loopback_on_its_own_host(training, 
     training.finish(nodes, ranks=2 * workers)
 
 
+@pytest.mark.subset("static")
 @pytest.mark.parametrize("rendezvous", [static, c10d, separate_lighthouse])
 def test_one_replica_on_two_nodes_trains_through_a_restart(training, rendezvous):
     training.use_hosts(3, Names.NONE if rendezvous is separate_lighthouse else Names.DEBIAN)
@@ -47,6 +49,7 @@ def test_one_replica_on_two_nodes_trains_through_a_restart(training, rendezvous)
     training.finish(nodes, ranks=2)
 
 
+@pytest.mark.release
 def test_prepare_keeps_gloo_off_loopback_under_torchrun(training):
     training.use_hosts(2, Names.DEBIAN)
     nodes = [training.node(*static(host), launcher=TORCHRUN, host=host) for host in (0, 1)]
@@ -54,6 +57,7 @@ def test_prepare_keeps_gloo_off_loopback_under_torchrun(training):
     training.finish(nodes, ranks=2)
 
 
+@pytest.mark.release
 def test_the_job_survives_the_loss_of_a_node(training):
     training.use_hosts(2)
     options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=run"

@@ -1,41 +1,42 @@
-"""The release check selects its sample from the seed, and stops when its time is used."""
+"""The parts of the release check cover each test once."""
 
 from __future__ import annotations
 
-import itertools
-import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.harness.process import REPOSITORY
-from tests.harness.waiting import DEADLINE_S
-from tests.release_check import commands
-
-
-def planned(seed, budget_s):
-    minutes = itertools.count(step=60)
-    return list(commands(seed, budget_s, [], lambda: next(minutes)))
-
-
-def test_a_larger_budget_extends_the_nemesis_jobs_of_the_same_seed():
-    short, long = planned(7, 1)[2:], planned(7, 1200)[2:]
-    assert len(short) < len(long) and long[: len(short)] == short != planned(8, 1)[2:]
-    assert [words[1] for words in short[:4]] == ["--checkpoints", "--overlap", "--one-world", "--seed"]
+from tests.release_check import PARTS, TEST_PATHS, commands, main, paths_of
 
 
 @pytest.mark.slow
-def test_the_seed_selects_the_tests_that_run_before_the_time_is_used(tmp_path, monkeypatch):
-    suite = tmp_path / "test_suite.py"
-    suite.write_text("".join(f"def test_{number}(): pass\n" for number in range(50)))
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+def test_pytest_collects_each_file_in_exactly_one_part(job):
+    directories = [path for paths in TEST_PATHS.values() for path in paths]
+    assert all((REPOSITORY / directory).is_dir() for directory in directories)
+    files = [f"{directory}/test_{index}.py" for index, directory in enumerate([*directories, "tests/new"])]
+    for name in files:
+        (job.directory / name).parent.mkdir(parents=True, exist_ok=True)
+        Path(job.directory, name).write_text("def test(): pass")
+    collected = []
+    for part in TEST_PATHS:
+        command = sys.executable, "-m", "pytest", "-q", "--collect-only", *paths_of(part)
+        listing = job.spawn(*command, PYTEST_DISABLE_PLUGIN_AUTOLOAD=1, PYTEST_ADDOPTS="").finish()
+        collected += [line.partition("::")[0] for line in listing.splitlines() if "::" in line]
+    assert sorted(collected) == sorted(files)
 
-    def sampled(seed):
-        options = "-v", "-p", "tests.release_check", f"--sample-seed={seed}", "--sample-seconds=0"
-        command = [sys.executable, "-m", "pytest", *options, suite]
-        output = subprocess.check_output(command, cwd=REPOSITORY, text=True, timeout=DEADLINE_S)
-        assert "1 passed, 49 skipped" in output
-        return re.findall(r"(test_\d+) PASSED", output)
 
-    assert sampled(1) == sampled(1) != sampled(2)
+def test_only_the_fuzzers_and_nemesis_depend_on_the_seed():
+    assert [part for part in PARTS if [*commands(part, 1, 2)] != [*commands(part, 2, 2)]] == [
+        "fuzz",
+        "nemesis",
+    ]
+
+
+def test_a_failed_part_fails_the_check_and_the_others_still_run(monkeypatch, capsys):
+    monkeypatch.setattr(subprocess, "call", lambda command: int("fuzz.live" in command))
+    assert main(["fuzz", "rest"]) == 1
+    output = capsys.readouterr().out
+    assert "fuzz: failed" in output and "rest: passed" in output

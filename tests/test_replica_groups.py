@@ -17,7 +17,7 @@ from procguard.exit_codes import LOST_PEERS
 from procguard.wire.snapshot_messages import MemberState
 from tests.trainer_job import Trainer, TrainerJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 RANKS = 2
 Groups = dict[str, list[Trainer]]
@@ -64,6 +64,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield agent
 
 
+@pytest.mark.subset("1-9-killed by SIGKILL")
 @pytest.mark.parametrize(
     ("rank", "signum", "expected_cause"),
     [
@@ -95,6 +96,7 @@ def test_when_one_rank_is_killed_its_whole_group_exits_and_rejoins_after_a_resta
     job.check()
 
 
+@pytest.mark.release
 def test_a_group_keeps_training_when_the_monitor_process_of_its_rank_0_is_killed(agent: Agent) -> None:
     """The monitor process, which sends the heartbeats, is replaced automatically."""
     incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
@@ -111,6 +113,7 @@ def test_a_group_keeps_training_when_the_monitor_process_of_its_rank_0_is_killed
     agent.job.check()
 
 
+@pytest.mark.release
 def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
     incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     agent.job.kill_lighthouse()
@@ -125,6 +128,7 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
     agent.job.check()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_group_with_a_suspended_rank_is_evicted_and_rejoins_when_the_rank_resumes(
     agent: Agent, rank: int
@@ -139,6 +143,7 @@ def test_a_group_with_a_suspended_rank_is_evicted_and_rejoins_when_the_rank_resu
     job.check()
 
 
+@pytest.mark.release
 def test_training_continues_from_the_last_step_after_all_ranks_are_suspended_and_resumed(
     agent: Agent,
 ) -> None:
@@ -157,6 +162,7 @@ def test_training_continues_from_the_last_step_after_all_ranks_are_suspended_and
     job.check()
 
 
+@pytest.mark.release
 def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_be_restarted(
     tmp_path: Path,
 ) -> None:
@@ -174,6 +180,7 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
         agent.await_training("0", "1")
 
 
+@pytest.mark.release
 def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outage(tmp_path: Path) -> None:
     with TrainerJob(tmp_path) as job:
         agent = Agent(job, PROCGUARD_CHECK_STATE_EVERY="3")
@@ -192,6 +199,7 @@ def test_groups_compare_their_states_and_keep_training_during_a_lighthouse_outag
         job.check()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("rank", "reply"), [(0, "GroupReusesQuorum"), (1, "CommitDecision")])
 def test_a_rank_gets_the_reply_that_a_killed_listener_delivered_only_to_the_other_rank(tmp_path, rank, reply):
     """The other rank sends nothing in the meantime, as if it were waiting for this one in a collective."""

@@ -14,7 +14,7 @@ import pytest
 from procguard.wire.messages import Phase
 from tests.trainer_job import Trainer, TrainerJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 REPLICAS = ("0", "1", "2", "3")
 STEPS_WITHOUT_LIGHTHOUSE = 100
@@ -73,9 +73,10 @@ def leave_and_return(job: TrainerJob, nth: int) -> list[str]:
     return replicas_with_lost_steps(trainers, seen)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "count",
-    [1, pytest.param(20, marks=[pytest.mark.chaos, pytest.mark.long])],
+    [1, pytest.param(20, marks=[pytest.mark.release])],
 )
 def test_peers_lose_no_step_when_replicas_leave_gracefully_and_rejoin(job: TrainerJob, count: int) -> None:
     assert [leave_and_return(job, nth) for nth in range(count)] == [[]] * count
@@ -99,6 +100,7 @@ def test_trainers_lose_no_step_while_the_lighthouse_is_killed_and_later_restarte
     job.check()
 
 
+@pytest.mark.release
 def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replacement_joins(
     job: TrainerJob,
 ) -> None:
@@ -114,6 +116,7 @@ def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replace
     job.check()
 
 
+@pytest.mark.release
 def test_each_trainer_logs_only_one_warning_during_a_lighthouse_outage(job: TrainerJob) -> None:
     """Further failed attempts to reconnect are logged at INFO level."""
     offsets = {trainer: len(trainer.log) for trainer in full_job(job)}

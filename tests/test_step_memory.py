@@ -22,7 +22,7 @@ from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica
 from tests.replicas import LONG, ReplicaSet
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+pytestmark = pytest.mark.slow
 
 SIZE = 1_000
 
@@ -123,6 +123,7 @@ def wraps_futures(array_library: Any, replica_set: ReplicaSet, rank: int, replic
     assert not replica.should_commit()
 
 
+@pytest.mark.subset
 @pytest.mark.parametrize(
     "step_body", [commits, in_place, loses_its_peer, times_out, never_commits, wraps_futures]
 )
@@ -143,6 +144,7 @@ def test_no_gradient_buffer_is_left_in_a_reference_cycle_after_a_step(
     assert_leaves_nothing(array_library, run_steps)
 
 
+@pytest.mark.release
 def test_state_loaded_from_a_peer_is_not_left_in_a_reference_cycle(
     array_library: Any, replica_set: ReplicaSet
 ) -> None:
@@ -207,7 +209,8 @@ def allocated_bytes() -> int:
     return int(found.uordblks + found.hblkhd)
 
 
-@pytest.mark.parametrize("num_steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
+@pytest.mark.release
+@pytest.mark.parametrize("num_steps", [5, pytest.param(50, marks=pytest.mark.release)])
 def test_memory_does_not_grow_with_the_number_of_steps(
     array_library: Any, replica_set: ReplicaSet, num_steps: int
 ) -> None:

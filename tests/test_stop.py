@@ -15,7 +15,7 @@ from tests.test_replica_groups import Agent
 from tests.trainer import STEP_S
 from tests.trainer_job import Trainer, TrainerJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 SIGNAL_TIMES = 100
 
@@ -53,6 +53,7 @@ def stop(directory: Path, scope: str, seed: int) -> None:
         job.check()
 
 
+@pytest.mark.subset("job")
 @pytest.mark.parametrize("scope", ["group", "job"])
 def test_sigterm_to_one_rank_makes_its_group_or_job_exit_cleanly_after_the_same_step(
     tmp_path: Path, scope: str
@@ -60,7 +61,7 @@ def test_sigterm_to_one_rank_makes_its_group_or_job_exit_cleanly_after_the_same_
     stop(tmp_path, scope, seed=0)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("scope", ["group", "job"])
 def test_ranks_exit_after_the_same_step_regardless_of_when_sigterm_arrives(
     tmp_path: Path, scope: str

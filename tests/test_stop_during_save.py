@@ -20,7 +20,7 @@ from tests.harness.waiting import DEADLINE_S, until
 from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 
 def step(manager):
@@ -29,6 +29,7 @@ def step(manager):
     return manager.should_commit()
 
 
+@pytest.mark.subset("False-1")
 @pytest.mark.parametrize("ranks_per_replica", [1, 2])
 @pytest.mark.parametrize("via_drain_command", [False, True])
 def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer(

@@ -91,7 +91,7 @@ def job(forkserver: ForkServer, tmp_path: Path) -> Iterator[Groups]:
 
 
 @pytest.mark.parametrize(
-    "fsdp", [pytest.param("0", id="ddp", marks=pytest.mark.chaos), pytest.param("1", id="fsdp")]
+    "fsdp", [pytest.param("0", id="ddp", marks=pytest.mark.release), pytest.param("1", id="fsdp")]
 )
 def test_a_replica_group_keeps_training_when_its_peer_group_is_killed_and_later_rejoins(
     job: Groups, fsdp: str

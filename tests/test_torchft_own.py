@@ -49,18 +49,19 @@ TIMING_SENSITIVE = "upscale or TestLighthouse"
 """Tests that need an idle machine: their lighthouse waits only 0.1 s for a busy replica."""
 
 
-@pytest.mark.chaos
+@pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
+@pytest.mark.release
 def test_torchft_manager_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "coordination_test", "manager_integ_test") >= 1 + 7
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
+@pytest.mark.release
 def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "local_sgd_integ_test") >= 16
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
+@pytest.mark.release
 def test_torchft_tests_of_the_lighthouse_and_of_adding_replicas_mid_training_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

@@ -21,7 +21,7 @@ for module, package in (("torch", "torch"), ("sklearn", "demo")):
         pytest.skip(f"{module} is not installed: pip install '.[{package}]'", allow_module_level=True)
 
 
-@pytest.mark.chaos  # test_forks.py and test_process_faults.py cover forked children without PyTorch
+@pytest.mark.release  # test_forks.py and test_process_faults.py cover forked children without PyTorch
 def test_survivors_are_notified_of_a_killed_trainer_whose_dataloader_workers_keep_running(tmp_path) -> None:
     """The notification must name SIGKILL as the cause, and not a heartbeat timeout."""
     command = [sys.executable, "-m", "benchmarks.train_loops", "--json", "--variant=workers", "--kills=1"]

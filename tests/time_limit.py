@@ -11,8 +11,8 @@ import os
 
 import pytest
 
-LONG_FACTOR = 6
-"""A test that is marked ``long`` gets this multiple of the limit."""
+RELEASE_FACTOR = 2
+"""A test that is marked ``release`` gets this multiple of the limit."""
 STDERR = pytest.StashKey[int]()
 
 
@@ -36,7 +36,7 @@ def pytest_unconfigure(config):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    limit_s = item.config.option.time_limit * (LONG_FACTOR if item.get_closest_marker("long") else 1)
+    limit_s = item.config.option.time_limit * (RELEASE_FACTOR if item.get_closest_marker("release") else 1)
     if limit_s > 0:
         faulthandler.dump_traceback_later(limit_s, file=item.config.stash[STDERR], exit=True)
     try:

@@ -14,7 +14,7 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     container:
       # .ci/run installs Debian's packages. The tests need root, namespaces, and a parent for orphans.
       image: python:3.11-bookworm

@@ -110,8 +110,7 @@ def run_job(directory, *command, ranks=1):
     return log
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 def test_two_replicas_match_one_plain_process_with_twice_the_batch(script, tmp_path, monkeypatch):
     for name, value in {"SAMPLES": "32", "BATCH": "2", "RANKS": "2"}.items():
         monkeypatch.setenv(name, value)
@@ -123,7 +122,7 @@ def test_two_replicas_match_one_plain_process_with_twice_the_batch(script, tmp_p
     assert log.count("ProcGuard auto-prepare") == 2  # at the start, and after the kill
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_replicas_match_torchrun_with_a_warm_restart_of_a_module(script, tmp_path, monkeypatch, ranks):
     """The epochs end with a short batch, in the middle of an accumulation."""
@@ -139,7 +138,7 @@ def test_replicas_match_torchrun_with_a_warm_restart_of_a_module(script, tmp_pat
         assert (tmp_path / "preloaded").exists(), log
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_trl_example_survives_a_kill_and_saves_its_adapter(tmp_path):
     pytest.importorskip("trl")
     example = REPOSITORY / "examples" / "finetune_with_trl.py"

@@ -233,8 +233,7 @@ def forkserver():
         yield forkserver
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("framework", "options"),
     [("lightning", {"fsdp": True}), ("transformers", {}), ("accelerate", {"fsdp": True})],

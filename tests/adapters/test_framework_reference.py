@@ -27,7 +27,6 @@ from tests.adapters.torch import reference  # noqa: E402
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.filterwarnings("ignore"),
-    pytest.mark.sample(1),
 ]  # raised by the frameworks
 
 TABLE = (
@@ -87,10 +86,9 @@ def assert_matches_reference(framework, data, directory, results):
     return len(steps)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("framework", "mode", "data"),
-    [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.chaos) for row in product(*TABLE)],
+    [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.release) for row in product(*TABLE)],
 )
 def test_weights_match_single_process_training_after_a_replica_is_killed_and_after_a_resume(
     jobs, tmp_path, framework, mode, data

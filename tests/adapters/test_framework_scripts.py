@@ -26,7 +26,6 @@ from tests.adapters import framework_scripts  # noqa: E402
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.filterwarnings("ignore"),
-    pytest.mark.sample(1),
 ]  # raised by the frameworks
 
 
@@ -86,6 +85,7 @@ def test_lightning_step_count_best_checkpoint_and_logs_are_unaffected_by_a_kille
     assert (steps[0], steps[-1]) == (0, 15)
 
 
+@pytest.mark.subset("1")
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_transformers_counters_callback_state_and_logs_are_unaffected_by_a_killed_replica(
     compare, tmp_path, ranks
@@ -100,6 +100,7 @@ def test_transformers_counters_callback_state_and_logs_are_unaffected_by_a_kille
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("recipe", ["lightning_recipe", "transformers_recipe"])
 def test_step_and_epoch_hooks_still_apply_after_a_restarted_replicas_warm_up_step(compare, tmp_path, recipe):
     """A restarted replica runs one throwaway warm-up step before it rejoins training.
@@ -113,7 +114,7 @@ def test_step_and_epoch_hooks_still_apply_after_a_restarted_replicas_warm_up_ste
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
-@pytest.mark.rotating
+@pytest.mark.release
 def test_accelerate_lr_schedule_and_early_stopping_are_unaffected_by_a_killed_replica(compare):
     """The final learning rate and the step at which ``set_trigger()`` stops training match the baseline."""
     plain, results = compare("accelerate_recipe", ranks=2)
@@ -122,6 +123,7 @@ def test_accelerate_lr_schedule_and_early_stopping_are_unaffected_by_a_killed_re
         assert result["rate"] == pytest.approx(plain["rate"])
 
 
+@pytest.mark.release
 def test_replicas_whose_clocks_differ_keep_the_same_time_based_checkpoints(compare, tmp_path):
     plain, results = compare("timed_checkpoints_recipe", ranks=2)
     assert len(plain["kept"]) == 2
@@ -129,6 +131,7 @@ def test_replicas_whose_clocks_differ_keep_the_same_time_based_checkpoints(compa
     assert sorted(each.name for each in (tmp_path / "timed").iterdir()) == plain["kept"]
 
 
+@pytest.mark.release
 def test_should_epoch_stop_continues_with_the_next_epoch_despite_a_killed_replica(compare):
     plain, results = compare("short_epochs_recipe", ranks=2)
     assert plain["totals"][-1] == 11

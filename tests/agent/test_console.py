@@ -25,7 +25,7 @@ from tests.harness.ports import master_port
 from tests.harness.process import send_to_all
 from tests.harness.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 REPLICA = """\
 import os, time
@@ -131,7 +131,7 @@ def test_a_clean_run_of_replicas_prints_two_lines_and_leaves_no_temporary_files(
     assert not list(tmp_path.glob("procguard*"))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("crash")
 @pytest.mark.parametrize(
     ("fault", "options", "what"),
     [
@@ -160,6 +160,7 @@ def test_a_replicas_failure_and_its_recovery_take_one_line_each(start, fault, op
     )
 
 
+@pytest.mark.release
 def test_a_diverged_replica_is_named_once_with_its_host(start, tmp_path):
     script = REPLICA.replace("weights, 1)", "weights, 1, check_state_every=2)").replace("() == 2", "() == 3")
     job = start(script, "--replicas=3", *REPLICAS[1:]).wait_until_ready(6)
@@ -176,6 +177,7 @@ def test_a_diverged_replica_is_named_once_with_its_host(start, tmp_path):
     assert cause in stored_report(str(tmp_path / "out"), as_json=False, as_html=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_preempted", [False, True], ids=["lost", "preempted"])
 def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")
@@ -205,6 +207,7 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     )
 
 
+@pytest.mark.release
 def test_sigterm_to_every_process_stops_all_nodes_without_further_lines(start):
     """Slurm and systemd signal the helper processes too, including the lighthouse."""
     script = REPLICA.replace("weights, 1)", "weights, 1, stop_signals=['SIGTERM'], stop_scope='job')")
@@ -231,7 +234,7 @@ for step in itertools.count(1):
 """
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("kill-1 failure-other")
 @pytest.mark.parametrize("first_node", [0, 1], ids=["writer", "other"])
 @pytest.mark.parametrize(("fault", "failures"), [("kill", "1 failure"), ("terminate", "No failures")])
 def test_a_node_and_the_spare_that_replaced_its_peer_end_with_the_same_line(
@@ -250,7 +253,7 @@ def test_a_node_and_the_spare_that_replaced_its_peer_end_with_the_same_line(
     assert re.search(rf"Finished at step \d+ in .*\. {failures}, .* goodput", last)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize(("reaction", "failures"), [(KILL, "1 failure"), ("None", "No failures")])
 def test_a_kill_during_a_preemption_is_a_failure_unless_the_launcher_sends_it(start, reaction, failures):
     script = f"import os, signal\nsignal.signal(signal.SIGTERM, lambda *_: {reaction})\n{STEPS}"
@@ -275,6 +278,7 @@ def test_the_last_line_has_the_last_step_although_reports_are_rate_limited(start
     start(script).expect(0, "Running <*>", "Finished at step 1000 <*>")
 
 
+@pytest.mark.release
 def test_a_long_error_of_all_nodes_appears_once_on_each(start):
     fault = "            raise UsageError('The state differs. ' + 'Register it. ' * 40)\n"
     script = "from procguard.errors import UsageError\n" + REPLICA.replace("            break\n", fault)
@@ -288,6 +292,7 @@ def test_a_long_error_of_all_nodes_appears_once_on_each(start):
         assert "job continues" not in console
 
 
+@pytest.mark.release
 def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
     again = f"import os\nif os.path.exists('fault'):\n    os.remove('fault')\n    {KILL}\n"
     job = start(again + REPLICA, "--replicas=2", "--checkpoint-dir=out").wait_until_ready(2)
@@ -299,6 +304,7 @@ def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
     assert json.loads(stored_report(str(tmp_path / "out"), as_json=True, as_html=False))["failures"] == 2
 
 
+@pytest.mark.release
 def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     script = (
         "import logging, os, procguard.snapshots.server.writer as writer\n"
@@ -310,6 +316,7 @@ def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
     assert job.launcher.communicate(timeout=60)[1].count("Saved in") == 2
 
 
+@pytest.mark.release
 def test_a_lost_node_is_reported_with_the_lighthouse_of_the_last_release(start, job, tmp_path):
     (source := tmp_path / "release").mkdir()
     command = "-m", "procguard.lighthouse.cli", "--port=0", "--state-dir=state", "--heartbeat-timeout-ms=5000"
@@ -326,6 +333,7 @@ def test_a_lost_node_is_reported_with_the_lighthouse_of_the_last_release(start, 
     assert "1 failure" in node.launcher.finish()
 
 
+@pytest.mark.release
 def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start, tmp_path):
     (outer := tmp_path / "outer").mkdir()
     job = start(WORKER, PROCGUARD_LAUNCH_DIRECTORY=str(outer)).wait_until_ready(1)
@@ -346,6 +354,7 @@ def test_ctrl_c_before_the_workers_start_prints_the_last_line(monkeypatch, capfd
     assert "Received SIGINT" in capfd.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("level", ["WARNING", "DEBUG"])
 def test_a_misspelled_option_of_prepare_is_not_restarted(start, tmp_path, level):
     pytest.importorskip("torch")
@@ -363,11 +372,13 @@ def test_a_misspelled_option_of_prepare_is_not_restarted(start, tmp_path, level)
     assert (launcher.returncode, len(list(tmp_path.glob("started-*")))) == (2, 1)
 
 
+@pytest.mark.release
 def test_an_invalid_option_names_the_scripts_line_instead_of_generated_code(start):
     script = "from procguard.snapshots.options import *\nCheckpointOptions('out', keep_checkpoints=-3)"
     start(script).expect(2, "Running <*>", "UsageError at train.py:2: keep_checkpoints<*>", "Failed <*>")
 
 
+@pytest.mark.release
 def test_a_deliberate_error_does_not_hide_the_crash_of_another_rank(start):
     job = start(WORKER, "--nproc-per-node=2").wait_until_ready(2)
     job.write("next", KILL)
@@ -386,6 +397,7 @@ def test_a_clean_run_of_workers_prints_two_lines(start):
     start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
 
 
+@pytest.mark.subset("crash")
 @pytest.mark.parametrize(
     ("fault", "options", "lines"),
     [
@@ -414,6 +426,7 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("number", "name"), [(signal.SIGUSR2, "SIGUSR2"), (signal.SIGRTMIN + 3, "signal <n>")]
 )
@@ -423,6 +436,7 @@ def test_a_preemption_signal_is_named_as_it_was_sent(start, number, name):
     job.expect(143, FIRST_OF_WORKERS, f"Stopped <*> Received {name} on <host>.<*>")
 
 
+@pytest.mark.release
 def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(job, tmp_path):
     to_file = "sh", "-c", 'exec "$@" >console 2>&1', "sh", *PROCGUARD_RUN
     job.launch(WORKER, "--standalone", "--progress-timeout=2", launcher=to_file).wait()
@@ -452,6 +466,7 @@ def test_workers_restart_without_a_lost_node(job):
 
 @pytest.mark.parametrize("options", [REPLICAS, ("--nproc-per-node=2",)], ids=["replicas", "workers"])
 class TestBothKindsOfJob:
+    @pytest.mark.release
     def test_a_deliberate_error_appears_once_and_its_traceback_is_kept(self, start, options):
         job = start(
             "from procguard.errors import UsageError\nraise UsageError('\\x1b[2J is bad. Use 1')", *options
@@ -460,6 +475,7 @@ class TestBothKindsOfJob:
         job.expect(2, "Running <*>", error, "Failed after <time>.<*> Exit code 2.<*>")
         assert 'train.py", line 2' in Path(re.search(r"traceback: (.*)\)", job.console)[1]).read_text()
 
+    @pytest.mark.subset("workers")
     def test_ctrl_c_prints_no_traceback(self, start, options):
         job = start(WORKER, *options).wait_until_ready(4 if options is REPLICAS else 2)
         job.launcher.send_signal(signal.SIGINT)
@@ -467,6 +483,7 @@ class TestBothKindsOfJob:
             130, "Running <*>", "Stopped <*>after <time>. No failures<*>. Received SIGINT on <host>.<*>"
         )
 
+    @pytest.mark.release
     def test_the_one_temporary_directory_is_removed_after_sigkill(self, start, options, tmp_path):
         (temporary := tmp_path / "tmp").mkdir()
         job = start(WORKER, *options, TMPDIR=str(temporary)).wait_until_ready(2)

@@ -34,7 +34,7 @@ def run(launcher: str, directory: Path, *words: str, **variables: str) -> subpro
     )
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torchrun(tmp_path: Path) -> None:
     found = []
     for launcher in LAUNCHERS:

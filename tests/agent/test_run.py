@@ -17,7 +17,7 @@ from tests.agent.conftest import Run, first_words
 from tests.guard.processes import lives, pids_in
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 PRINT_RANKS = """\
 import json, os, sys
@@ -102,6 +102,7 @@ def test_a_failed_run_reports_the_failed_rank_and_its_traceback_and_exits_with_1
     assert json.loads(error_file.read_text())["message"]["message"] == "ValueError: boom"
 
 
+@pytest.mark.release
 def test_a_failed_run_names_the_stderr_file_of_the_failed_worker(run: Run, tmp_path: Path) -> None:
     _, errors = run("no python", "--redirects=3").communicate()
     (path,) = tmp_path.glob("*/*/attempt_0/0/stderr.log")
@@ -109,6 +110,7 @@ def test_a_failed_run_names_the_stderr_file_of_the_failed_worker(run: Run, tmp_p
     assert "SyntaxError" in path.read_text()
 
 
+@pytest.mark.release
 def test_a_slow_shutdown_logs_the_remaining_workers_and_the_time_until_sigkill(
     run: Run, tmp_path: Path
 ) -> None:
@@ -190,6 +192,7 @@ def test_an_invalid_option_value_prints_a_one_line_error_and_exits_with_2(run: R
     assert len(errors.splitlines()) == 1
 
 
+@pytest.mark.release
 def test_a_new_agent_with_a_different_worker_count_terminates_the_workers_of_a_killed_agent(
     run: Run, tmp_path: Path
 ) -> None:
@@ -223,6 +226,7 @@ while not received.wait(0.01):
     assert running.returncode == 0
 
 
+@pytest.mark.release
 def test_with_run_path_an_uncaught_exception_appears_in_the_failure_report(run: Run) -> None:
     """With ``--run-path``, the script does not need torch's ``@record`` decorator for this."""
     program = "import sys\nprint(__name__, sys.argv[1:])\nraise ValueError('boom')\n"
@@ -233,6 +237,7 @@ def test_with_run_path_an_uncaught_exception_appears_in_the_failure_report(run: 
     assert "\n  ValueError: boom\n" in errors.partition("FAILED")[2]
 
 
+@pytest.mark.release
 def test_fewer_gpus_than_workers_with_virtual_local_rank_is_a_usage_error(run: Run) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=3", "--virtual-local-rank")
     running = run(PRINT_RANKS, *options, CUDA_VISIBLE_DEVICES="0")
@@ -241,6 +246,7 @@ def test_fewer_gpus_than_workers_with_virtual_local_rank_is_a_usage_error(run: R
     assert errors.startswith("procguard-run: --virtual-local-rank: no device for local rank 1")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_sigint_or_sigterm_to_the_agent_reaches_a_script_wrapped_in_bash_exactly_once(
     run: Run, signum: int

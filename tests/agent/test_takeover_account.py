@@ -17,7 +17,7 @@ from tests.harness.process import send_to_all
 from tests.harness.waiting import DEADLINE_S, until
 from tests.web import watched
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.release
 
 FINAL_SAVE = """\
 open(f"saving-{os.getpid()}", "w").close()

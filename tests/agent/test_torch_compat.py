@@ -83,7 +83,7 @@ def handlers(backend):
 
 
 @pytest.mark.parametrize("max_restarts", [0, 1])
-@pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.release)])
 def test_with_torch_rendezvous_a_worker_failure_restarts_all_nodes_if_allowed_or_else_fails_them(
     tmp_path, backend, max_restarts
 ):

@@ -132,7 +132,13 @@ def observe(fork_server, launcher, line, directory):
     return read("console1-*"), logs, len(set(read("masters")))
 
 
-@pytest.mark.sample(12)
+@pytest.mark.subset(
+    "train.py",
+    "--standalone --nproc_per_node=2 train.py config/gpt2.py --batch_size=32",
+    "--standalone --nnodes=1 --nproc-per-node 2 -m train -- --depth=20",
+    "train.py a -- b",
+    "-- train.py --nnodes 7 '' 'two words' --help",
+)
 @pytest.mark.parametrize("line", LINES)
 def test_a_command_line_gives_the_same_worker_environment_and_logs_as_under_torchrun(
     fork_server, line, tmp_path

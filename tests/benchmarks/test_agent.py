@@ -7,7 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_benchmark_reports_the_times_from_a_node_kill_to_worker_start_and_first_all_reduce() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     report = report_of(

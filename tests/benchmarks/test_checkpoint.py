@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from benchmarks.checkpoint import main
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.release
 
 
 def test_a_small_run_reports_all_pass_criteria_and_ends_with_the_weights_of_an_uninterrupted_run():

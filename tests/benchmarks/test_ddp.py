@@ -6,7 +6,7 @@ import pytest
 
 from tests.benchmarks.running import cases, report_of
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.release
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_the_flood_rate_and_the_crash_detection_time_during_the_flood():
     """The reported pass threshold for the flood rate is 90% of the requested rate."""
     report = report_of("flood", "--kills=1", "--members=2", "--rate=2000")

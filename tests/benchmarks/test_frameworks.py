@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.chaos,
+    pytest.mark.release,
 ]  # slow: starts four processes that import Lightning or Transformers
 
 

@@ -11,7 +11,7 @@ import pytest
 from tests.benchmarks.running import report_of
 
 pytest.importorskip("torch", reason="PyTorch is not installed")
-pytestmark = [pytest.mark.chaos, pytest.mark.long]
+pytestmark = [pytest.mark.release, pytest.mark.alone]
 
 
 @pytest.mark.parametrize(("backend", "ranks", "faulty_replica"), [("ring", 2, 0), ("gloo", 2, 3)])

@@ -21,7 +21,7 @@ def test_a_small_run_reports_transfer_throughput_and_the_peak_memory_of_sender_a
     assert [target["bound"] for target in report["targets"]] == ["at most", "at most", "at least"]
 
 
-@pytest.mark.chaos  # slow: every process of this benchmark imports torch
+@pytest.mark.release  # slow: every process of this benchmark imports torch
 def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procguard_and_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=tensors", "--kind=torchft")
@@ -33,7 +33,7 @@ def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procgu
     assert "healing throughput relative to torchft" in {target["name"] for target in report["targets"]}
 
 
-@pytest.mark.chaos  # slow: both replicas import torch
+@pytest.mark.release  # slow: both replicas import torch
 def test_a_small_job_reports_the_extra_memory_of_a_heal_and_sends_no_frozen_weights() -> None:
     pytest.importorskip("torch")
     report = report_of("heal", "--mib=32", "--kind=lora")

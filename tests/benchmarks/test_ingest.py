@@ -13,7 +13,7 @@ LOADS = ("% of a core", "CPU us/beat", "MiB RSS")
 SMALL = ("--rounds=1", "--beats=2000", "--members=10", "--turns=1", "--windows=1", "--window=0.2", "--fresh")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_heartbeat_throughput_connection_rate_cpu_and_memory() -> None:
     report = report_of("ingest", *SMALL, "--alone", "--keys", "--knocks=3")
     assert cases(report) == {
@@ -32,7 +32,7 @@ def test_a_small_run_reports_heartbeat_throughput_connection_rate_cpu_and_memory
     assert len(report["targets"]) == 2
 
 
-@pytest.mark.chaos  # slow: torchft's lighthouse imports torch
+@pytest.mark.release  # slow: torchft's lighthouse imports torch
 def test_a_small_run_also_reports_the_cpu_and_memory_usage_of_the_torchft_lighthouse() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("ingest", *SMALL)

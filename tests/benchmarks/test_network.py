@@ -8,7 +8,7 @@ from benchmarks import network_link
 from tests.benchmarks.running import report_of
 
 pytestmark = [
-    pytest.mark.chaos,
+    pytest.mark.release,
     pytest.mark.skipif(not network_link.is_available(), reason="needs root and iproute2"),
 ]
 pytest.importorskip("torch", reason="PyTorch is not installed")

@@ -14,7 +14,7 @@ def test_quorum_latency_is_the_time_from_the_last_request_to_the_last_reply() ->
     assert latency_ms([Times(1.0, 3.007), Times(3.0, 3.004), Times(2.0, 3.006)]) == pytest.approx(7.0)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.integration
 def test_a_small_quorum() -> None:
     """A small run reports a latency for each implementation, with 2 and with 3 replicas.

@@ -9,7 +9,7 @@ from tests.benchmarks.running import cases, report_of
 SITUATIONS = ("alone", "neighbour prints 10,000 lines/s", "its child's child holds stdout")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_detection_and_restart_times_idle_cost_and_bulk_start_and_stop_times() -> None:
     flags = ("--kills=2", "--idle=2", "--window=0.1", "--crowd=5", "--crowds=1")
     report = report_of("restart", *flags)

@@ -7,7 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_cpu_memory_and_failure_notification_latency_for_each_job_size() -> None:
     report = report_of("scale", "--members=3", "--members=12", "--windows=1", "--window=0.2", "--deaths=2")
     assert cases(report) == {

@@ -7,8 +7,8 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.alone
+@pytest.mark.release
 def test_a_short_run_under_cpu_load_reports_no_healthy_replica_as_failed() -> None:
     report = report_of("soak", "--seconds=1", "--members=2", "--per-core=1")
     assert cases(report) == {

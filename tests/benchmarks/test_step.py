@@ -9,14 +9,14 @@ from benchmarks.step import NO_COLLECTIVE
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_procguard_step_times_with_and_without_a_collective() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     report = report_of("step", "--steps=5", "--members=2", "--alone")
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (PROCGUARD, NO_COLLECTIVE)}
 
 
-@pytest.mark.chaos  # slow: starts four processes that import torch
+@pytest.mark.release  # slow: starts four processes that import torch
 def test_a_small_run_reports_step_times_for_both_procguard_and_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("step", "--steps=5", "--members=2")

@@ -13,7 +13,7 @@ WHAT = ("noticed", "replaced")
 WHERE = ("", ", neighbour prints 100 lines/s")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_failure_detection_time_restart_time_and_idle_cost_for_procguard() -> None:
     """Also checks that no duplicate worker runs after the supervisor itself is killed and restarted."""
     report = report_of("vs_supervisors", "--kills=1", "--idle=2", "--window=0.1", "--settle=1")

@@ -7,7 +7,7 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_small_run_reports_command_latency_failure_detection_time_and_cpu_and_memory_usage() -> None:
     report = report_of("web", "--commands=2", "--kills=2", "--launchers=3", "--window=0.1")
     assert cases(report) == {

@@ -28,7 +28,7 @@ from tests.harness.process import Process
 from tests.harness.seeds import SEED
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = [pytest.mark.chaos, pytest.mark.long]
+pytestmark = pytest.mark.release
 
 SCRIPT = "import sys; from tests.chaos.framework_replica import main; main(sys.argv[1])"
 """Imports the module after the fork, because it reads environment variables on import."""

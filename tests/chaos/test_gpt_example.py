@@ -22,8 +22,7 @@ from tests.harness.process import REPOSITORY
 from tests.lighthouse.running import PATIENT
 
 pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.long,
+    pytest.mark.release,
     pytest.mark.skipif(not find_spec("transformers"), reason="needs Transformers"),
 ]
 EXAMPLE = REPOSITORY / "examples" / "train_gpt_hsdp.py"

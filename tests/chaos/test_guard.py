@@ -33,8 +33,7 @@ def measure_recovery_duration(tmp_path_factory: pytest.TempPathFactory) -> Recov
     return length
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(MOMENTS))
 @pytest.mark.parametrize("recovery_options", ALL_RULES, ids=str)
 def test_no_task_is_lost_or_duplicated_for_guard_kill_times_that_span_the_whole_recovery(

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 MOMENTS = 50
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(MOMENTS // FAULTS_PER_SEED))
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
 def test_no_command_or_worker_output_is_lost_when_the_guard_agent_or_network_fails(

@@ -26,7 +26,6 @@ HOLE_S = 2.5
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
-    pytest.mark.sample(2),
 ]
 
 
@@ -66,6 +65,7 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.events_of("step", committed=True))
 
 
+@pytest.mark.release
 def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_are_registered(
     network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -76,6 +76,7 @@ def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_
     assert addresses == {trainer.pid: trainer.replica_id for trainer in trainers}
 
 
+@pytest.mark.release
 def test_packet_loss_and_delay_cause_no_step_to_fail(
     network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -92,6 +93,7 @@ def test_packet_loss_and_delay_cause_no_step_to_fail(
     assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trainers] == before
 
 
+@pytest.mark.subset("outbound")
 @pytest.mark.parametrize(
     ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["outbound", "inbound"]
 )
@@ -111,6 +113,7 @@ def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_l
     assert victim.incarnation not in victim.faulted_incarnations
 
 
+@pytest.mark.release
 def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get_through(
     network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:
@@ -128,6 +131,7 @@ def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get
     assert [trainer.incarnation for trainer in trainers] == before
 
 
+@pytest.mark.release
 def test_a_brief_outage_of_the_whole_network_causes_no_eviction_and_no_failed_step(
     network: Network, job: TrainerJob, trainers: list[Trainer]
 ) -> None:

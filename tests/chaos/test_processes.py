@@ -48,8 +48,8 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.events_of("step", committed=True))
 
 
-@pytest.mark.long
-@pytest.mark.chaos  # the CPU load would slow down tests that run in parallel
+@pytest.mark.alone
+@pytest.mark.release  # the CPU load would slow down tests that run in parallel
 def test_cpu_overload_causes_no_false_failures_and_a_killed_trainer_is_still_detected(tmp_path: Path) -> None:
     """No trainer is evicted under load, even when the lighthouse restarts."""
     with TrainerJob(tmp_path) as job:
@@ -93,7 +93,7 @@ def test_a_surviving_trainer_is_notified_and_keeps_training_when_its_peer_dumps_
         job.check()
 
 
-# --- Longer tests (make chaos) ---
+# --- Longer tests (release check) ---
 
 
 def kill(victim: Trainer) -> None:
@@ -172,8 +172,8 @@ class RandomFaults:
         self.job.await_notifications(victim, [trainer for trainer in trio if trainer is not victim])
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.alone
+@pytest.mark.release
 @pytest.mark.parametrize("overloaded", [False, True], ids=["idle", "overloaded"])
 def test_the_job_recovers_from_a_random_sequence_of_faults(tmp_path: Path, overloaded: bool) -> None:
     """Trainers and the lighthouse are killed or suspended at random, and all replicas end up alive."""

@@ -24,7 +24,7 @@ def reload_duration_s(tmp_path_factory: pytest.TempPathFactory) -> float:
     return reload_length(tmp_path_factory.mktemp("reload"))
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(MOMENTS))
 def test_exactly_the_configured_workers_run_wherever_in_a_reload_the_guard_is_killed(
     tmp_path: Path, seed: int, reload_duration_s: float

@@ -15,7 +15,7 @@ RANKS = dict.fromkeys((*OBSERVED, "ddp", "fsdp1", *DEEPSPEED), 3) | {"large": 2}
 STORED_STEP, LAST_STEP = 8, 15
 """The jobs were stopped after the third of five steps in their second epoch."""
 ENGINES = Path(sys.prefix, "engines")
-"""Where ``make test-integrations`` installs DeepSpeed."""
+"""Where ``make test-all`` installs DeepSpeed."""
 
 
 def variables(source):

@@ -36,7 +36,7 @@ class StoredJob:
 
     Attributes:
         framework: the package whose trainer ``--auto-prepare`` observes.
-        libraries: the directories in which ``make test-integrations`` installs the job's other packages.
+        libraries: the directories in which ``make test-all`` installs the job's other packages.
         had_kill: whether rank 1 was killed in ``KILL_STEP``, before the preemption.
         has_crashed: whether the files are instead those that a loss of the node in ``CRASH_STEP`` leaves.
     """

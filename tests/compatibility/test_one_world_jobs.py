@@ -46,7 +46,7 @@ def stored_job(release, kind, parent):
     if find_spec(package := kind if kind in OBSERVED else "torch") is None:
         pytest.skip(f"could not import {package!r}")
     if kind in DEEPSPEED and not HAS_DEEPSPEED:
-        pytest.skip("DeepSpeed is missing; make test-integrations runs its pip install")
+        pytest.skip("DeepSpeed is missing; make test-all runs its pip install")
     parent.mkdir(exist_ok=True)
     subprocess.run(["tar", "xJf", RECORDS / release / one_world.ARCHIVE, "-C", parent, kind], check=True)
     return parent / kind

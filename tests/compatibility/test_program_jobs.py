@@ -62,9 +62,7 @@ def extract(release, name, directory):
         pytest.skip(f"could not import {package!r}")
     for library in stored.libraries:
         if not Path(sys.prefix, library).exists():
-            pytest.skip(
-                f"the packages for {library} are missing; make test-integrations runs their pip install"
-            )
+            pytest.skip(f"the packages for {library} are missing; make test-all runs their pip install")
     archive = RECORDS / release / "programs" / f"{name}.tar.xz"
     subprocess.run(["tar", "xJf", archive, "-C", directory], check=True)
     shutil.copy(PROGRAMS / stored.script, directory)

@@ -19,6 +19,7 @@ FIRST_WITH_LIST = "c66d7425"
 def test_the_page_lists_every_public_module_of_a_release(release):
     sections = json.loads((RECORDS / release / "api.json").read_text())
     assert sections.keys() - surface.public_modules() == {"cli", "http"}
+    assert release != NEWEST or sections.keys() >= set(surface.public_modules())
 
 
 def test_every_listed_module_exists():

@@ -18,7 +18,7 @@ OTHER_BYTES_MAX = 4096
 pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers emits unrelated warnings.
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("transformers")
 @pytest.mark.parametrize("framework", ["accelerate", "transformers", "lightning"])
 def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, framework):
     from tests.adapters import framework_reference  # Imported here because the import is slow.

@@ -6,7 +6,7 @@ import pytest
 
 from tests.selftest.running import selftest
 
-pytestmark = [pytest.mark.chaos, pytest.mark.long]
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 4])

@@ -40,7 +40,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
 """With this setting, the emulator deadlocks unless all ranks use both communicators in the same order."""
 
 
-@pytest.mark.sample(3)
+@pytest.mark.subset("plain-scaled", "ddp", "fsdp-use_async_quorum-environ")
 @pytest.mark.parametrize(
     "options",
     [

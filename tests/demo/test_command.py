@@ -23,7 +23,7 @@ from procguard.main import main
 from tests.harness.process import Subprocess
 from tests.harness.waiting import LONG_DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 POLL_S = 0.02
 
@@ -92,6 +92,7 @@ def test_all_replicas_finish_with_equal_weights_after_one_is_killed_and_one_is_s
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.release
 def test_the_demo_exits_with_1_and_keeps_its_logs_if_the_lighthouse_is_killed(tmp_path: Path) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("train_digits"))
@@ -106,6 +107,7 @@ def test_the_demo_exits_with_1_and_keeps_its_logs_if_the_lighthouse_is_killed(tm
         assert demo.processes() == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
 def test_sigterm_or_sigkill_to_the_demo_leaves_none_of_its_child_processes_running(
     tmp_path: Path, signum: signal.Signals

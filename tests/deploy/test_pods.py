@@ -29,7 +29,6 @@ from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(skip_reason()), reason=skip_reason()),
-    pytest.mark.sample(1),
 ]
 TOKEN = "0123456789abcdef"
 INDEX = "batch.kubernetes.io/job-completion-index"
@@ -164,6 +163,7 @@ def start_pod(tmp_path):
         yield start
 
 
+@pytest.mark.release
 def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreated_job_resumes(
     start_pod, tmp_path
 ):
@@ -188,6 +188,7 @@ def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreate
     assert "step 100:" not in pods[0].log + pods[1].log
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("save", ["succeeds", "crashes", "is evicted"])
 def test_all_pods_succeed_only_if_the_final_save_did_and_a_late_pod_does_not_train(start_pod, tmp_path, save):
     (tmp_path / "shared").mkdir()

@@ -28,7 +28,7 @@ def forkserver():
         yield forkserver
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_two_replicas_finish_with_equal_weights_and_a_rerun_restores_them_from_the_checkpoint(
     forkserver: ForkServer, job, tmp_path: Path
 ) -> None:

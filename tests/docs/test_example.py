@@ -15,7 +15,7 @@ def test_the_fine_tuning_script_has_no_procguard_code():
     assert "procguard" not in text_of("examples/finetune.py").lower()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_killed_job_resumes_ends_with_the_weights_of_torchrun_and_prints_the_lines_of_the_readme(
     tmp_path,
 ):

@@ -17,7 +17,7 @@ pytestmark = [
 ]  # the frameworks emit many unrelated warnings
 
 
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("script_number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
 def test_framework_script_reduces_the_loss(
     script_number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

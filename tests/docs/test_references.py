@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import fields
 
@@ -32,12 +31,6 @@ def test_the_yaml_example_in_the_process_supervisor_guide_loads_with_its_two_wor
     path = tmp_path / "guard.yaml"
     path.write_text(code_blocks("docs/guides/guard.md", "yaml")[0])
     assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
-
-
-def test_every_module_documented_as_public_is_in_the_api_snapshot_recorded_for_a_release():
-    named = re.findall(r"`(procguard[\w.]*)`", text_of("docs/reference/public-modules.md"))
-    recorded = json.loads(text_of("tests/compatibility/releases/8ae80b1f/api.json"))
-    assert named and set(named) <= set(recorded)
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md", "examples/ddp_proactive/README.md"])

@@ -129,8 +129,7 @@ def test_every_script_in_the_examples_directory_has_a_test_case():
     assert found == {*EXAMPLES, *tested_separately}
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name",
     [
@@ -145,7 +144,7 @@ def test_example_script_finishes_with_equal_weights_on_both_replicas_after_one_i
     assert_survives(tmp_path, REPOSITORY / "examples" / name, *EXAMPLES[name].split(), ranks=1 + is_sharded)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("quickstart-0")
 @pytest.mark.parametrize("script", list(documented_scripts()))
 def test_script_from_the_docs_finishes_with_equal_weights_on_both_replicas_after_one_is_killed(
     tmp_path, script

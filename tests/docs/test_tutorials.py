@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 LOSS = r"loss'?:? '?\d"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("checkpointer-torch-150")
 @pytest.mark.parametrize(
     ("name", "package", "steps"),
     [

@@ -141,7 +141,14 @@ def passes(directory, name, pytest_arguments):
     }
     python = prefix / "bin/python"
     print(f"{name}: {run(python, '-VV', capture_output=True, text=True).stdout.strip()}", flush=True)
-    options = "-q", "-n2", "--dist=worksteal", "-pno:cacheprovider", f"--basetemp={home / 'tests'}"
+    options = (
+        "-q",
+        "--tier=all",
+        "-n2",
+        "--dist=worksteal",
+        "-pno:cacheprovider",
+        f"--basetemp={home / 'tests'}",
+    )
     command = [python, "-m", "pytest", *options, *TESTS[name], *pytest_arguments]
     set_writable(prefix, False)
     try:

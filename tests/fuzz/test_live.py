@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 SMALL = ("--frames=6000", "--strangers=100", "--storm=200", "--subscribers=50")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
     """The lighthouse must have no internal errors and bounded memory growth.
 

@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.guards import Guard, worker
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 INDEPENDENT = {"stop_all_on_failure": False}
 SCRIPT = """
@@ -35,6 +35,7 @@ def wait_for(guard, directory, event):
     guard.until(lambda: event in (directory / "events").read_text(), event)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["restart", "reload", "stop and start"])
 def test_a_crashed_worker_is_restarted_while_a_command_waits_for_another_worker_to_exit(tmp_path, command):
     """A restart, reload, or stop command is blocked on a worker that is slow to exit after SIGTERM."""
@@ -78,6 +79,7 @@ def test_shutdown_waits_for_a_worker_to_exit_before_stopping_the_worker_it_depen
     assert events[2:] == ["signaled top", "exited top", "signaled base", "exited base"]
 
 
+@pytest.mark.subset("stop all")
 @pytest.mark.parametrize("recovery", [{}, INDEPENDENT], ids=["stop all", "independent"])
 def test_guard_exits_with_1_without_starting_a_worker_whose_dependency_failed_permanently(tmp_path, recovery):
     migration = worker("migration", ["false"], worker_type="notify", restart="never")

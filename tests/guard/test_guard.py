@@ -30,7 +30,7 @@ from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import lines, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(8)]
+pytestmark = pytest.mark.slow
 
 FAST_MONITORING = {"interval": 0.1, "heartbeat_timeout": 0.5}
 NO_STOP_ALL = {"stop_all_on_failure": False}
@@ -70,6 +70,7 @@ def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> Non
         assert after["a"] != before["a"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("stop_all", [True, False])
 def test_a_failed_worker_whose_tasks_were_reassigned_stays_down_until_started_manually(
     tmp_path: Path, stop_all: bool
@@ -92,6 +93,7 @@ def test_a_failed_worker_whose_tasks_were_reassigned_stays_down_until_started_ma
         guard.until_running("a", "b", "c")
 
 
+@pytest.mark.release
 def test_simultaneous_worker_failures_cause_a_single_restart_of_all_workers(tmp_path: Path) -> None:
     ids = [f"w{n}" for n in range(4)]
     with Guard(tmp_path, [worker(name) for name in ids]) as guard:
@@ -149,6 +151,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.release
 def test_a_worker_that_stops_sending_sd_notify_watchdog_pings_is_killed_and_restarted(tmp_path: Path) -> None:
     entry = worker("a", python(NOTIFIES), worker_type="notify")
     with Guard(tmp_path, [entry], monitoring=FAST_MONITORING) as guard:
@@ -187,6 +190,7 @@ def health_server() -> Iterator[tuple[str, type[_HealthHandler]]]:
             thread.join()
 
 
+@pytest.mark.release
 def test_a_worker_whose_http_health_check_fails_is_restarted(tmp_path: Path) -> None:
     with health_server() as (url, answers):
         checks = {"health_check_url": url, "health_check_interval": 0.1, "health_check_failures": 2}
@@ -219,6 +223,7 @@ def test_guard_restarted_after_sigkill_adopts_and_supervises_its_workers(tmp_pat
         assert not any(map(lives, after.values()))
 
 
+@pytest.mark.release
 def test_tasks_of_a_worker_removed_from_the_config_are_reassigned_only_after_it_has_exited(
     tmp_path: Path,
 ) -> None:
@@ -239,6 +244,7 @@ def test_tasks_of_a_worker_removed_from_the_config_are_reassigned_only_after_it_
         assert json.loads(environ_of(guard.until_running("a")["a"])["PROCGUARD_TASKS"]) == ["s0", "s1"]
 
 
+@pytest.mark.release
 def test_a_worker_that_crashed_while_no_guard_was_running_is_restarted_by_the_next_guard(
     tmp_path: Path,
 ) -> None:
@@ -253,6 +259,7 @@ def test_a_worker_that_crashed_while_no_guard_was_running_is_restarted_by_the_ne
         assert after["a"] != before["a"]
 
 
+@pytest.mark.release
 def test_killing_the_guard_kills_only_the_workers_configured_to_die_with_it(tmp_path: Path) -> None:
     workers = [worker("a", on_supervisor_death="kill"), worker("b")]
     with Guard(tmp_path, workers) as guard:
@@ -291,6 +298,7 @@ def test_sigterm_to_the_guard_stops_workers_gracefully_and_a_second_sigterm_kill
         assert not guard.processes()
 
 
+@pytest.mark.release
 def test_after_a_guard_is_killed_mid_shutdown_the_next_one_stops_old_workers_and_starts_new_ones(
     tmp_path: Path,
 ) -> None:
@@ -309,6 +317,7 @@ def test_after_a_guard_is_killed_mid_shutdown_the_next_one_stops_old_workers_and
         assert guard.state()["chains_count"] == 0, "no recovery has run"
 
 
+@pytest.mark.release
 def test_worker_that_ignores_sigterm_is_killed_after_stop_timeout(tmp_path: Path) -> None:
     with Guard(
         tmp_path, [worker("a", python(IGNORES_SIGTERM), stop_timeout=0.2, working_dir=str(tmp_path))]
@@ -324,6 +333,7 @@ def test_worker_that_ignores_sigterm_is_killed_after_stop_timeout(tmp_path: Path
         guard.until_running("a")
 
 
+@pytest.mark.release
 def test_a_manually_stopped_worker_stays_stopped_after_a_peer_failure_and_a_guard_crash(
     tmp_path: Path,
 ) -> None:
@@ -354,6 +364,7 @@ def test_guard_exits_with_1_and_logs_the_reason_when_a_worker_exceeds_its_restar
         assert guard.state()["gave_up"]["exit_code"] == 1
 
 
+@pytest.mark.release
 def test_without_stop_all_a_crash_loop_backs_off_and_affects_no_other_worker(tmp_path: Path) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=3)
     with Guard(tmp_path, [crashes, worker("b")], recovery=NO_STOP_ALL) as guard:
@@ -376,6 +387,7 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
         assert "every worker has finished" in guard.printed
 
 
+@pytest.mark.release
 def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_afterward(
     tmp_path: Path,
 ) -> None:
@@ -398,6 +410,7 @@ def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_af
     assert (tmp_path / "runs").read_text() == "ran\n"
 
 
+@pytest.mark.release
 def test_a_finished_worker_is_not_rerun_if_the_guard_was_killed_before_removing_its_process_record(tmp_path):
     waits = "echo ran >> $0.runs; until [ -e $0.go ]; do sleep 0.01; done"
     workers = [
@@ -420,6 +433,7 @@ def test_a_finished_worker_is_not_rerun_if_the_guard_was_killed_before_removing_
     assert (tmp_path / "short.runs").read_text() == "ran\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("auto_recovery", [True, False])
 def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, auto_recovery: bool) -> None:
     script = tmp_path / "script"
@@ -434,6 +448,7 @@ def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, auto_reco
         assert "Traceback" not in guard.printed
 
 
+@pytest.mark.release
 def test_with_auto_recovery_disabled_a_worker_is_not_rerun_even_if_its_restart_policy_is_always(
     tmp_path: Path,
 ) -> None:
@@ -443,6 +458,7 @@ def test_with_auto_recovery_disabled_a_worker_is_not_rerun_even_if_its_restart_p
         assert guard.wait() == 0
 
 
+@pytest.mark.release
 def test_guard_exits_with_1_when_a_worker_whose_restart_policy_is_never_fails(tmp_path: Path) -> None:
     with Guard(
         tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=NO_STOP_ALL
@@ -452,6 +468,7 @@ def test_guard_exits_with_1_when_a_worker_whose_restart_policy_is_never_fails(tm
         assert "failed permanently: a" in guard.printed
 
 
+@pytest.mark.release
 def test_a_worker_whose_restart_policy_is_always_is_rerun_after_a_clean_exit_without_its_peers(
     tmp_path: Path,
 ) -> None:
@@ -464,6 +481,7 @@ def test_a_worker_whose_restart_policy_is_always_is_rerun_after_a_clean_exit_wit
         assert guard.pids()["b"] == b
 
 
+@pytest.mark.release
 def test_workers_start_in_dependency_order_both_initially_and_after_a_failure(tmp_path: Path) -> None:
     workers = [worker("a", depends_on=["b"]), worker("b", depends_on=["c"]), worker("c")]
     with Guard(tmp_path, workers) as guard:
@@ -483,6 +501,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.release
 def test_a_worker_starts_only_after_the_worker_it_depends_on_reports_readiness(tmp_path: Path) -> None:
     workers = [
         worker("a", python(READY_LATE), worker_type="notify", working_dir=str(tmp_path)),
@@ -498,6 +517,7 @@ def test_a_worker_starts_only_after_the_worker_it_depends_on_reports_readiness(t
         guard.until_running("a", "b")
 
 
+@pytest.mark.release
 def test_a_second_guard_on_the_same_state_file_exits_with_1_and_leaves_the_workers_running(
     tmp_path: Path,
 ) -> None:
@@ -511,6 +531,7 @@ def test_a_second_guard_on_the_same_state_file_exits_with_1_and_leaves_the_worke
         assert guard.until_running("a") == pids
 
 
+@pytest.mark.release
 def test_leftover_child_processes_are_killed_before_their_worker_restarts(tmp_path: Path) -> None:
     forks = (
         "import os, subprocess, sys, time\n"
@@ -531,6 +552,7 @@ def test_leftover_child_processes_are_killed_before_their_worker_restarts(tmp_pa
         guard.until(only_the_newest_child_is_alive, "the orphans of earlier runs are gone")
 
 
+@pytest.mark.release
 def test_a_worker_that_floods_stdout_does_not_block_the_restart_of_another_worker(tmp_path: Path) -> None:
     floods = "import sys, time\nwhile True: sys.stdout.write(('x' * 99 + '\\n') * 200); time.sleep(0.001)"
     rotation = {"max_bytes": 1 << 20, "backups": 1}
@@ -560,6 +582,7 @@ def test_a_corrupt_state_file_is_renamed_and_running_workers_are_still_adopted(t
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
 
+@pytest.mark.release
 def test_guard_exits_with_1_and_leaves_the_state_file_intact_if_a_newer_version_wrote_it(
     tmp_path: Path,
 ) -> None:
@@ -572,6 +595,7 @@ def test_guard_exits_with_1_and_leaves_the_state_file_intact_if_a_newer_version_
         assert guard.state_file.read_text() == '{"version": 999}'
 
 
+@pytest.mark.release
 def test_two_guards_with_state_files_in_one_directory_keep_workers_tasks_and_logs_separate(
     tmp_path: Path,
 ) -> None:
@@ -601,6 +625,7 @@ def test_two_guards_with_state_files_in_one_directory_keep_workers_tasks_and_log
         assert other.stop() == 0
 
 
+@pytest.mark.release
 def test_an_unrelated_process_that_reuses_a_dead_workers_pid_is_neither_adopted_nor_killed(
     tmp_path: Path,
 ) -> None:
@@ -621,6 +646,7 @@ def test_an_unrelated_process_that_reuses_a_dead_workers_pid_is_neither_adopted_
         assert lives(unrelated_pid)
 
 
+@pytest.mark.release
 def test_a_guard_started_with_closed_standard_streams_reopens_them_on_dev_null(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"])
@@ -632,6 +658,7 @@ def test_a_guard_started_with_closed_standard_streams_reopens_them_on_dev_null(t
         assert guard.stop() == 0
 
 
+@pytest.mark.release
 def test_guard_logs_once_that_the_lock_file_for_its_state_was_deleted(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         # A short systemd watchdog interval makes the guard check its lock file more often.
@@ -644,6 +671,7 @@ def test_guard_logs_once_that_the_lock_file_for_its_state_was_deleted(tmp_path: 
         assert guard.printed.count("was removed") == 1
 
 
+@pytest.mark.release
 def test_guard_raises_its_open_file_limit_but_not_that_of_its_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["sh", "-c", 'ulimit -Sn 200; exec "$@"', "sh"])
@@ -652,6 +680,7 @@ def test_guard_raises_its_open_file_limit_but_not_that_of_its_workers(tmp_path: 
         assert own > workers == 200
 
 
+@pytest.mark.release
 def test_guard_sends_ready_watchdog_and_stopping_notifications_to_systemd(tmp_path: Path) -> None:
     path = tmp_path / "systemd.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -686,6 +715,7 @@ def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
         assert "received SIGTERM" in guard.printed
 
 
+@pytest.mark.release
 def test_signals_that_the_guard_ignores_are_not_ignored_in_its_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", stop_signal="SIGINT", stop_timeout=1000)]) as guard:
         guard.start(at=["sh", "-c", 'trap "" INT QUIT HUP; exec "$@"', "sh"])
@@ -700,6 +730,7 @@ def test_signals_that_the_guard_ignores_are_not_ignored_in_its_workers(tmp_path:
         assert guard.stop() == 0
 
 
+@pytest.mark.release
 def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
@@ -710,6 +741,7 @@ def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
         assert not guard.processes()
 
 
+@pytest.mark.release
 def test_an_adopted_worker_that_already_reported_readiness_is_healthy_without_reporting_again(
     tmp_path: Path,
 ) -> None:

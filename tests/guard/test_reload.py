@@ -22,7 +22,7 @@ from tests.cli.guards import Guard, environ_of, python, worker
 from tests.guard.processes import MARK, lives
 from tests.harness.process import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
+pytestmark = pytest.mark.slow
 
 LOGS_EVENTS = """
 import os, signal, sys, time
@@ -75,6 +75,7 @@ def test_reload_starts_new_stops_removed_and_restarts_changed_workers(tmp_path: 
         guard.until_running("new", "same", "changed")
 
 
+@pytest.mark.release
 def test_a_renamed_worker_keeps_its_tasks(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("evals"), worker("train", tasks=["s0", "s1"])]) as guard:
         guard.start()
@@ -86,6 +87,7 @@ def test_a_renamed_worker_keeps_its_tasks(tmp_path: Path) -> None:
         assert json.loads(environ_of(pid)["PROCGUARD_TASKS"]) == ["s0", "s1"]
 
 
+@pytest.mark.release
 def test_reload_stops_dependents_before_their_dependencies_and_starts_them_afterward(tmp_path: Path) -> None:
     def dependent_workers(**env: str) -> list[dict[str, Any]]:
         return [
@@ -108,6 +110,7 @@ def test_reload_stops_dependents_before_their_dependencies_and_starts_them_after
         assert starts[-3:] == ["a", "b", "c"]
 
 
+@pytest.mark.release
 def test_reloading_an_invalid_config_fails_and_leaves_the_workers_running(tmp_path: Path) -> None:
     """``procguard reload`` prints the same errors as ``procguard check-config``."""
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
@@ -131,6 +134,7 @@ def test_reloading_an_invalid_config_fails_and_leaves_the_workers_running(tmp_pa
         assert not guard.state()["reloading"]
 
 
+@pytest.mark.release
 def test_reload_applies_worker_changes_and_lists_the_settings_that_need_a_guard_restart(
     tmp_path: Path,
 ) -> None:
@@ -147,6 +151,7 @@ def test_reload_applies_worker_changes_and_lists_the_settings_that_need_a_guard_
             ]
 
 
+@pytest.mark.release
 def test_reload_restarts_a_worker_only_if_the_values_in_its_env_file_changed(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("TOKEN=1")
     with Guard(tmp_path, [worker("a", env_file=".env"), worker("b")]) as guard:
@@ -160,6 +165,7 @@ def test_reload_restarts_a_worker_only_if_the_values_in_its_env_file_changed(tmp
         assert environ_of(guard.until_running("a", "b")["a"])["TOKEN"] == "2"
 
 
+@pytest.mark.release
 def test_manually_stopped_worker_stays_stopped_on_reload_unless_its_config_changed(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b"), worker("c")]) as guard:
         guard.start()
@@ -200,6 +206,7 @@ def start_on_terminal(guard: Guard, *wrapper: str) -> tuple[int, int]:
     return pid, terminal
 
 
+@pytest.mark.release
 def test_guard_under_nohup_reloads_on_an_explicit_sighup_but_ignores_a_terminal_hangup(
     tmp_path: Path,
 ) -> None:
@@ -221,6 +228,7 @@ def has_terminal(pid: int) -> bool:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[4]) != 0
 
 
+@pytest.mark.release
 def test_terminal_hangup_stops_the_guard_but_an_explicit_sighup_reloads_the_config(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         pid, terminal = start_on_terminal(guard)
@@ -233,6 +241,7 @@ def test_terminal_hangup_stops_the_guard_but_an_explicit_sighup_reloads_the_conf
         assert not lives(worker_pid)
 
 
+@pytest.mark.release
 def test_reload_applies_config_changes_that_were_made_while_the_guard_was_down(tmp_path: Path) -> None:
     """A restarted guard leaves the running workers as they are until the next reload.
 
@@ -260,6 +269,7 @@ def test_reload_applies_config_changes_that_were_made_while_the_guard_was_down(t
         assert set(guard.ask("reload")["workers"].values()) == {"unchanged"}
 
 
+@pytest.mark.release
 def test_reload_can_replace_or_remove_all_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
@@ -274,6 +284,7 @@ def test_reload_can_replace_or_remove_all_workers(tmp_path: Path) -> None:
         guard.until_running("c")
 
 
+@pytest.mark.release
 def test_reload_passes_the_newly_configured_replica_ids_to_the_workers(tmp_path: Path) -> None:
     """Each worker gets the ``REPLICA_ID`` from the reloaded file.
 

@@ -23,7 +23,7 @@ from procguard.hook.inspector import Inspector
 from procguard.system.stacks import parse_dump
 from tests.harness.process import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(5)]
+pytestmark = pytest.mark.slow
 
 INSPECT = """\
 import glob, json, os, stat, sys, threading, sitecustomize
@@ -47,6 +47,7 @@ def test_the_hook_uses_owner_only_temporary_directories_and_leaves_the_import_se
     assert not list(tmp_path.glob("**/procguard_hook_*"))
 
 
+@pytest.mark.subset("pass")
 @pytest.mark.parametrize("setup", ["pass", "import sys; sys.excepthook = lambda *error: None"])
 def test_the_failure_report_has_the_traceback_even_without_the_torchelastic_record_decorator(run, setup):
     _, errors = run(f"{setup}\ndef step():\n    raise KeyError('caf\\udce9')\nstep()").communicate()
@@ -97,6 +98,7 @@ if __name__ == "__main__":
 SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("hanging_code", "start_code", "expected_text"),
     [
@@ -119,6 +121,7 @@ def test_the_failure_report_gives_the_source_line_of_a_hang_in_a_thread_or_an_at
     assert re.search(r"\(train.py:(\d+)", cause)[1] == str(marked_line(program))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
 def test_the_failure_report_gives_the_source_line_at_which_a_child_process_of_a_worker_hangs(
     run, start_method
@@ -140,6 +143,10 @@ if __name__ == "__main__":
     assert re.search(r"its child process \(pid \d+\) is in work \(train.py:4\)", cause)
 
 
+@pytest.mark.subset(
+    "print(error); sys.exit(1)--raised KeyError in step (train.py:3)",
+    "os._exit(1)--raised KeyError in step (train.py:3)",
+)
 @pytest.mark.parametrize(
     ("handler", "code_after_handler", "expected_text"),
     [
@@ -161,6 +168,7 @@ def test_a_caught_exception_is_reported_as_the_root_cause_only_if_the_script_exi
     assert expected_text in root_cause(run, program)
 
 
+@pytest.mark.release
 def test_failure_report_headline_names_no_rank_if_all_ranks_hang(run):
     program = "import time, procguard.client as c; c.report_progress(1); time.sleep(1000)"
     for diagnosis in ("on", "off"):
@@ -245,6 +253,7 @@ def test_a_logged_exception_is_marked_as_old_once_the_rank_completes_a_later_col
     assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == expected_label
 
 
+@pytest.mark.release
 def test_exception_from_a_process_pool_is_reported_with_its_line_in_the_child_process(run):
     program = (
         "import concurrent.futures as futures\ndef work():\n    raise KeyError(7)\n"
@@ -288,6 +297,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_a_child_process_does_not_dump_its_other_threads_which_may_be_running(tmp_path, start_method):
     (tmp_path / "train.py").write_text(DUMPS_IN_CHILD)

@@ -18,7 +18,7 @@ from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse
 from tests.lighthouse.trainer import Trainer
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 LONG_TIMEOUTS = ("--port=0", "--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
 
@@ -77,6 +77,7 @@ def test_a_killed_dashboard_is_restarted() -> None:
         assert lighthouse.stop(signal.SIGTERM) == 0
 
 
+@pytest.mark.release
 def test_a_new_lighthouse_can_reuse_the_dashboard_port_of_a_killed_one() -> None:
     port = reserve_ports()
     for _ in range(2):
@@ -86,6 +87,7 @@ def test_a_new_lighthouse_can_reuse_the_dashboard_port_of_a_killed_one() -> None
                 lighthouse.stop(signal.SIGKILL)
 
 
+@pytest.mark.release
 def test_the_dashboard_can_evict_a_replica_with_an_operator_key(tmp_path: Path) -> None:
     keys, port = Keys(tmp_path / "keys"), reserve_ports()
     flags = (*LONG_TIMEOUTS, f"--keys={keys.directory}", f"--http-port={port}")
@@ -102,6 +104,7 @@ def test_the_dashboard_can_evict_a_replica_with_an_operator_key(tmp_path: Path) 
             assert job["members"][0]["state"] == "failed"
 
 
+@pytest.mark.release
 def test_a_lighthouse_that_requires_keys_exits_with_an_error_if_its_dashboard_has_no_key(
     tmp_path: Path,
 ) -> None:
@@ -112,6 +115,7 @@ def test_a_lighthouse_that_requires_keys_exits_with_an_error_if_its_dashboard_ha
         assert lighthouse.wait() == 2
 
 
+@pytest.mark.release
 def test_the_lighthouse_exits_with_an_error_if_its_dashboard_port_is_in_use() -> None:
     port = reserve_ports()
     with Lighthouse("--port=0", f"--http-port={port}") as first:

@@ -51,8 +51,7 @@ def test_the_host_is_read_from_the_newest_complete_lease_record(tmp_path):
     assert lighthouse_host(tmp_path) == "node-1"
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_job_finishes_with_the_reference_weights_after_losing_the_node_that_hosts_the_lighthouse():
     pytest.importorskip("torch")
     try:

@@ -49,8 +49,7 @@ def test_a_habit_changes_nothing_under_auto_prepare(script, habit, tmp_path):
     assert CheckpointDirectory(tmp_path).steps() == [habits.EPOCHS * habits.SAMPLES // habits.BATCH]
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("release", [SECOND_LATEST, LATEST])
 def test_dropout_has_the_masks_of_the_last_releases(release, job, tmp_path):
     """The manual states this difference: ProcGuard's loader leaves the global generator alone."""

@@ -14,7 +14,7 @@ from nemesis.hosts import host_name
 from nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("torch")
 
@@ -35,6 +35,7 @@ def assert_undisturbed(world):
         assert "No failures" in output and "Starting restart" not in output, output
 
 
+@pytest.mark.subset("evaluation")
 @pytest.mark.parametrize(
     "act",
     [
@@ -50,6 +51,7 @@ def test_one_rank_may_keep_the_others_waiting(job, act):
     assert_undisturbed(world)
 
 
+@pytest.mark.release
 def test_a_debugger_may_hold_a_rank(job):
     world = StandstillJob(job, "evaluation")
     debugger = job.spawn(sys.executable, "-c", DEBUGGER, world.pids[0])
@@ -60,8 +62,7 @@ def test_a_debugger_may_hold_a_rank(job):
     assert_undisturbed(world)
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 def test_the_workers_may_be_suspended_and_resumed_node_by_node(job):
     world = StandstillJob(job, "evaluation", nodes=3, is_quick=False)
     workers = [(int(job.lines(f"pid.{rank}")[1].rpartition("-")[2]), world.pids[rank]) for rank in range(3)]
@@ -77,8 +78,7 @@ def test_the_workers_may_be_suspended_and_resumed_node_by_node(job):
     assert_undisturbed(world)
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("act", ["large_collective", "large_transfers"])
 def test_communication_may_be_slow(job, act):
     world = StandstillJob(job, act, nodes=3)
@@ -90,8 +90,7 @@ def test_communication_may_be_slow(job, act):
     assert_undisturbed(world)
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 def test_a_link_may_go_down_and_return(job):
     world = StandstillJob(job, "large_collective", nodes=3, is_quick=False)
     ends = [node for node in range(3) if host_name(node) != lighthouse_host(job.directory / "run")]

@@ -27,7 +27,7 @@ from tests.guard.processes import SLEEP_FOREVER, EventRecorder, kill, live_pids_
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(6)]
+pytestmark = pytest.mark.slow
 
 GUARD = """
 import json, sys, time
@@ -117,6 +117,7 @@ def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManage
     assert record["pid"] == pid
 
 
+@pytest.mark.release
 def test_recorded_worker_that_is_no_longer_running_is_reported_as_an_unknown_exit(
     manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
@@ -173,6 +174,7 @@ def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> No
     assert not list((manager.state_dir / "processes").iterdir())
 
 
+@pytest.mark.release
 def test_a_new_guard_kills_the_leftover_children_of_a_worker_that_died_while_unsupervised(
     manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
@@ -207,6 +209,7 @@ def test_closing_with_stop_false_leaves_the_worker_running_for_the_next_guard_to
     os.waitpid(pid, 0)  # Reap the worker, which is a child of the test process.
 
 
+@pytest.mark.release
 def test_a_worker_and_its_children_are_killed_with_the_guard_if_configured(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
@@ -269,6 +272,7 @@ for worker_id in ids:
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(8))
 def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
     manager: ProcessManager, seed: int

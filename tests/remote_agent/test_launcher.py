@@ -21,7 +21,7 @@ from tests.harness.waiting import until
 from tests.remote_agent.conftest import Launch
 from tests.remote_agent.fake_guard import FakeGuard
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 COUNT_COMMAND = f"{sys.executable} -u count.py"
 """A command that prints consecutively numbered lines."""
@@ -123,6 +123,7 @@ def test_agent_restarted_after_sigkill_resumes_supervising_its_still_running_wor
     until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
+@pytest.mark.release
 def test_second_agent_for_the_same_worker_exits_with_an_error_that_names_the_first_agents_pid(
     guard: FakeGuard, launch: Launch
 ) -> None:
@@ -134,6 +135,7 @@ def test_second_agent_for_the_same_worker_exits_with_an_error_that_names_the_fir
     assert f"(pid {first.pid})" in message
 
 
+@pytest.mark.release
 def test_agent_stops_its_worker_and_exits_if_another_agent_has_registered_its_worker_id(
     launch: Launch,
 ) -> None:
@@ -151,6 +153,7 @@ def test_agent_stops_its_worker_and_exits_if_another_agent_has_registered_its_wo
     assert pid is not None and not lives(pid)
 
 
+@pytest.mark.release
 def test_agent_exits_without_starting_its_worker_if_the_guard_rejects_its_worker_id_or_api_token(
     guard: FakeGuard, launch: Launch, tmp_path: Path
 ) -> None:
@@ -165,6 +168,7 @@ def test_agent_exits_without_starting_its_worker_if_the_guard_rejects_its_worker
     assert not list(tmp_path.glob("logs/w0.log"))
 
 
+@pytest.mark.release
 def test_agent_restarted_after_a_crash_does_not_rerun_a_worker_that_had_exited_successfully(
     guard: FakeGuard, launch: Launch
 ) -> None:
@@ -181,6 +185,7 @@ def test_agent_restarted_after_a_crash_does_not_rerun_a_worker_that_had_exited_s
     assert sum(event.kind is EventKind.STARTED for event in guard.events) == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("options", "message"),
     [

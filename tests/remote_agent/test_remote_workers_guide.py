@@ -36,7 +36,6 @@ time.sleep(1000)
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which("curl") is None, reason="the page uses curl: apt install curl"),
-    pytest.mark.sample(1),
 ]
 
 
@@ -139,6 +138,7 @@ def test_startup_script_checks_for_every_runtime_dependency_in_pyproject_toml() 
     assert {m for m in modules if not m.startswith("_") and not re.search(rf"\b{m}\b", looked_for)} == set()
 
 
+@pytest.mark.release
 def test_documented_commands_start_query_and_control_a_worker_on_the_same_machine_as_the_guard(
     clone: Clone,
 ) -> None:
@@ -177,6 +177,7 @@ def test_documented_commands_start_query_and_control_a_worker_on_the_same_machin
     assert last is not None and not lives(last)
 
 
+@pytest.mark.release
 def test_documented_two_machine_setup_accepts_an_agent_only_with_the_correct_api_token(clone: Clone) -> None:
     config = (clone.directory / "configs" / "manager.yaml").read_text()
     guarded = config.replace("host: 127.0.0.1", "host: 0.0.0.0\n  trust_loopback: false")
@@ -200,6 +201,7 @@ def test_documented_two_machine_setup_accepts_an_agent_only_with_the_correct_api
     until(lambda: '"state":"running"' in clone.shell(ask).replace(" ", ""), "the worker runs")
 
 
+@pytest.mark.release
 def test_agent_can_be_configured_with_either_environment_variables_or_command_line_options(
     clone: Clone,
 ) -> None:

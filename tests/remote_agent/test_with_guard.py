@@ -18,7 +18,7 @@ from tests.cli.guards import Guard, python, worker
 from tests.harness.ports import reserve_ports
 from tests.remote_agent.conftest import Launch
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 REMOTE = "w0"
 """The ID of the remote worker."""
@@ -79,6 +79,7 @@ def test_crash_recovery_and_cli_commands_work_for_a_remote_worker_as_for_a_local
         assert guard.states()[REMOTE] == "stopped"
 
 
+@pytest.mark.release
 def test_lines_that_local_and_remote_python_workers_do_not_flush_reach_their_logs(
     tmp_path, launch, monkeypatch
 ):
@@ -97,6 +98,7 @@ def test_lines_that_local_and_remote_python_workers_do_not_flush_reach_their_log
         )
 
 
+@pytest.mark.release
 def test_the_inherited_and_the_configured_environment_can_restore_buffering():
     buffered = {"PYTHONUNBUFFERED": ""}
     assert environment_of(buffered, {}, {}, "token").items() >= buffered.items()

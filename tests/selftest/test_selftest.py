@@ -90,8 +90,7 @@ def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):
     assert not tagged_processes(str(started.parent)) and not list(tmp_path.glob("procguard-*"))
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 def test_all_checks_pass(tmp_path):
     torch = pytest.importorskip("torch")
     pytest.importorskip("transformers")
@@ -100,7 +99,7 @@ def test_all_checks_pass(tmp_path):
     assert [each["status"] for each in report["checks"]] == ["ok"] * 17
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("framework", "trainer", "status"),
     [
@@ -142,8 +141,7 @@ def test_only_a_supported_framework_is_tested(installed, expected, tmp_path, mon
     assert found == expected
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 def test_a_bug_in_resuming_and_a_bug_in_healing_each_fail_a_check(tmp_path):
     pytest.importorskip("torch")
     code, report = selftest(tmp_path, "--compile-backend=none", trainer="tests.selftest.faulty_trainer")

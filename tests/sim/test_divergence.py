@@ -41,7 +41,7 @@ def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() ->
     assert result.commits > 4 * 1_000
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("4.0-1")
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("begins_at", [4.0, 4.1, 4.2])
 def test_a_lighthouse_outage_delays_no_step_although_comparisons_are_due(ranks, begins_at) -> None:

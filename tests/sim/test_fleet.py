@@ -37,8 +37,7 @@ def lines(schedule: Schedule) -> list[str]:
     return trace
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.subset("1")
 @pytest.mark.parametrize("first_seed", range(1, 31, 10))
 def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 10):
@@ -117,7 +116,7 @@ def test_killing_and_restarting_the_lighthouse_marks_no_member_as_failed() -> No
         assert [line for line in trace if "starts with epoch" in line]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_same_seed_reproduces_a_run_exactly_across_processes_and_python_hash_seeds() -> None:
     code = """
 from sim.fleet import run

@@ -15,7 +15,7 @@ from sim.schedule import schedule_of
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_trace_option_prints_the_quorums_and_every_injected_fault() -> None:
     ran = CliRunner().invoke(front.main, ["--seed", "3", "--members", "3", "--trace"])
     assert ran.exit_code == 0

@@ -34,13 +34,13 @@ def test_two_nodes_of_different_replicas_finish_the_job_from_its_last_checkpoint
     assert re.search(r"forms \S+ of \d@9\n", trace.partition("Moving")[2])
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_no_node_moves_if_a_spare_fills_a_gap():
     trace = trace_of(*kills(5, 10), spares=1)
     assert (moves_at(trace), trace.count("EXITS with 0")) == ([], 3)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_two_replicas_regroup_while_the_third_trains():
     trace = trace_of(*kills(5, 10), replicas=3, nodes=6, steps=90)
     assert (len(moves_at(trace)), trace.count("EXITS with 0")) == (1, 4)
@@ -48,20 +48,20 @@ def test_two_replicas_regroup_while_the_third_trains():
     assert "went back" not in trace
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_no_node_moves_while_the_silent_node_of_the_only_copy_may_return():
     trace = trace_of(*kills(5), Fault(HostKind.FREEZE, 12, length_s=50.0))
     assert (moves_at(trace), trace.count("EXITS with 0")) == ([], 3)
     assert "went back" not in trace
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_survivor_of_the_first_loss_outlasts_its_join_timeout_while_another_replica_trains():
     trace = trace_of(*kills(5, 110), steps=120, quorum_timeout_s=40.0)
     assert (len(moves_at(trace)), trace.count("EXITS with 0")) == (1, 2)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("1")
 @pytest.mark.parametrize("seed", range(1, 13))
 def test_a_random_job_that_loses_a_node_of_every_replica_violates_no_invariant(seed):
     result = run_job(shrinking_plan_of(seed))

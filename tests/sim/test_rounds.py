@@ -9,12 +9,13 @@ import pytest
 
 from sim.rounds import Rounds
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 FOUND = (101, 105, 111, 277)
 """Regression seeds, each of which exposed a bug."""
 
 
+@pytest.mark.subset("1", "2")
 @pytest.mark.parametrize("seed", [*range(1, 9), *FOUND])
 def test_rendezvous_under_random_faults_violates_no_invariant(seed: int) -> None:
     """For example, after the last fault, all live nodes except spares must end up in the same round."""

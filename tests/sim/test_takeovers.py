@@ -77,7 +77,7 @@ def test_no_step_is_lost_with_the_holder_if_it_must_wait_for_a_peer():
         pytest.param(
             20, marks=limitation("For a minute, a lost node may only be cut off, and able to take the lease.")
         ),
-        pytest.param(160, marks=pytest.mark.chaos),
+        pytest.param(160, marks=pytest.mark.release),
     ],
     ids=["soon", "after a minute"],
 )
@@ -162,8 +162,8 @@ def test_a_job_whose_storage_never_records_its_success_still_exits_with_0():
     assert len(exits_at) == 2 and MAIN_SILENCE_S < min(exits_at) <= max(exits_at) < 2 * MAIN_SILENCE_S
 
 
+@pytest.mark.subset("1", "2")
 @pytest.mark.slow
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(1, 41))
 def test_a_random_job_with_two_faults_within_two_seconds_violates_no_invariant(seed):
     result = run_job(overlapping_plan_of(seed))

@@ -19,7 +19,7 @@ from tests.lighthouse.running import Lighthouse
 from tests.slurm.cluster import NODES, missing, running
 from tests.slurm.conftest import SlurmJob, Submit
 
-pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
+pytestmark = pytest.mark.integration
 
 BEGINS = r"replica \d begins after step (\d+)"
 ENDS = r"replica (\d) ends after step (\d+), (\d+) lost, weights (\w+)"
@@ -62,6 +62,7 @@ def test_preemption_signal_stops_all_replicas_at_the_same_step_and_the_requeued_
     assert "eio_message_socket_accept" not in job.log, "a healthy job does not probe srun"
 
 
+@pytest.mark.release
 def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit) -> None:
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
@@ -76,6 +77,7 @@ def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit)
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
+@pytest.mark.release
 def test_job_stops_itself_before_its_time_limit_and_is_requeued_without_a_signal_from_slurm(
     submit: Submit,
 ) -> None:
@@ -84,6 +86,7 @@ def test_job_stops_itself_before_its_time_limit_and_is_requeued_without_a_signal
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
+@pytest.mark.release
 def test_two_slurm_tasks_on_one_node_train_as_two_replicas(submit: Submit) -> None:
     job = submit("--nodes=1", "--ntasks-per-node=2", *ENDLESS_JOB)
     wait_until_training(job, 2)
@@ -92,6 +95,7 @@ def test_two_slurm_tasks_on_one_node_train_as_two_replicas(submit: Submit) -> No
     assert {replica for replica, *_ in job.log_matches(ENDS)} == {"0", "1"}
 
 
+@pytest.mark.release
 def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     job = submit("--nodes=1", "train.sbatch", "--steps=200")
     job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends", LONG_DEADLINE_S)
@@ -99,6 +103,7 @@ def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     assert {step for _, step, _, _ in job.log_matches(ENDS)} == {"200"}
 
 
+@pytest.mark.release
 def test_job_whose_script_exits_with_the_permanent_failure_code_is_not_requeued(
     submit: Submit, directory: Path
 ) -> None:
@@ -108,6 +113,7 @@ def test_job_whose_script_exits_with_the_permanent_failure_code_is_not_requeued(
     assert (job.shown("ExitCode"), job.shown("Restarts")) == ("93:0", "0")
 
 
+@pytest.mark.release
 def test_elastic_job_continues_on_two_of_three_nodes_after_one_agent_is_killed(
     submit: Submit, directory: Path
 ) -> None:
@@ -122,6 +128,7 @@ def test_elastic_job_continues_on_two_of_three_nodes_after_one_agent_is_killed(
     assert job.shown("ExitCode") == "137:0", "the highest of all tasks"
 
 
+@pytest.mark.release
 def test_example_script_removes_the_completion_marker_file_of_an_earlier_run_at_startup(
     directory: Path,
 ) -> None:
@@ -138,8 +145,7 @@ def test_example_script_removes_the_completion_marker_file_of_an_earlier_run_at_
                 training.kill()
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: Submit) -> None:
     job = submit("--time=2", "--signal=USR1@30", *ENDLESS_JOB, PET_STOP_BEFORE_END="0")
     wait_until_training(job, 3)
@@ -148,8 +154,7 @@ def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: S
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_killing_one_nodes_slurmstepd_stops_its_processes_while_the_other_replicas_continue(
     submit: Submit,
 ) -> None:
@@ -176,8 +181,7 @@ def own():
         yield cluster
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_job_continues_after_losing_its_third_and_first_nodes_and_is_requeued_only_once_it_stops(
     own, directory
 ):
@@ -196,8 +200,7 @@ def test_job_continues_after_losing_its_third_and_first_nodes_and_is_requeued_on
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=120)
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.skipif(bool(missing()), reason=missing())
 def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before_slurm_detects_the_loss(
     directory,
@@ -219,8 +222,7 @@ def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before
         assert (job.shown("Restarts"), (directory / "finished").exists()) == ("0", True)
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_job_without_a_checkpoint_directory_is_requeued_after_losing_its_first_node(own, directory):
     (directory / "train.py").write_text(GROUP, encoding="utf-8")
     step = "srun --no-kill --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 1 train.py"
@@ -232,8 +234,7 @@ def test_job_without_a_checkpoint_directory_is_requeued_after_losing_its_first_n
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=300)
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a_killed_worker(
     submit: Submit, directory: Path
 ) -> None:

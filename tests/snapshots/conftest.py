@@ -64,7 +64,7 @@ def url(server):
     params=[
         "file system",
         pytest.param("bucket", marks=pytest.mark.integration),
-        pytest.param("azure", marks=[pytest.mark.integration, pytest.mark.chaos, pytest.mark.long]),
+        pytest.param("azure", marks=[pytest.mark.integration, pytest.mark.release]),
     ]
 )
 def place(request, tmp_path):

@@ -52,7 +52,7 @@ def test_emulated_pidfd_behaves_like_a_real_one(open_pidfd):
     until(lambda: poller.find(inode) is None, "the pipe is released")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(tmp_path):
     """The guard restarts a killed worker and kills the child process that the worker left behind.
 

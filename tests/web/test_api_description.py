@@ -2,7 +2,7 @@
 
 The longer variant takes a few minutes. Run it with::
 
-    python -m pytest tests/web/test_api_description.py -m chaos
+    python -m pytest tests/web/test_api_description.py --tier=release
 """
 
 from __future__ import annotations
@@ -86,8 +86,7 @@ def test_every_route_responds_to_20_generated_requests_as_the_openapi_schema_spe
     check_case(case, url, use_existing_worker)
 
 
-@pytest.mark.long
-@pytest.mark.chaos
+@pytest.mark.release
 @schema.given(use_existing_worker=st.booleans())
 @schema.parametrize()
 @settings(few, max_examples=200)

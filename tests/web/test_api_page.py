@@ -12,7 +12,7 @@ pytestmark = pytest.mark.integration
 DEADLINE_MS = 60_000
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.skipif(bool(missing()), reason=missing() or "-")
 def test_swagger_ui_executes_an_api_call_without_console_errors_or_requests_to_other_hosts() -> None:
     with fake_site() as (url, _), chromium() as browser, page(browser) as seen:

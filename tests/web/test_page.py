@@ -32,7 +32,6 @@ from tests.web.fake_site import FakePageGuard, SimulatedGuard, fake_site
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.skipif(bool(browsers.missing()), reason=browsers.missing()),
-    pytest.mark.sample(3),
 ]
 
 NO_STOP_ALL = {"stop_all_on_failure": False}
@@ -120,6 +119,7 @@ def test_the_restart_button_restarts_a_worker_and_the_kill_button_kills_it_after
     guard.until(lambda: guard.until_running("b")["b"] != between, "another process runs")
 
 
+@pytest.mark.release
 def test_selected_workers_are_stopped_and_started_together(page: Any, site: tuple[Guard, str]) -> None:
     guard, _ = site
     for name in ("b", "c"):
@@ -161,6 +161,7 @@ def test_the_log_view_shows_ansi_colors_escapes_html_and_auto_scrolls_until_the_
     )
 
 
+@pytest.mark.release
 def test_clicking_a_failure_in_the_timeline_opens_a_report_with_the_workers_stderr(
     page: Any, site: tuple[Guard, str]
 ) -> None:
@@ -173,6 +174,7 @@ def test_clicking_a_failure_in_the_timeline_opens_a_report_with_the_workers_stde
     page.get_by_role("heading", name="c", exact=True).wait_for()
 
 
+@pytest.mark.release
 def test_keyboard_shortcuts_filter_and_select_workers_and_open_and_close_panels(page: Any) -> None:
     page.keyboard.press("/")
     page.keyboard.type("nobody")
@@ -195,6 +197,7 @@ def test_keyboard_shortcuts_filter_and_select_workers_and_open_and_close_panels(
     assert page.get_by_role("dialog").count() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("width", "color_scheme"), [(1440, "light"), (360, "dark")])
 def test_the_dashboard_passes_accessibility_checks_and_fits_desktop_and_phone_screens(
     browser: Any, site: tuple[Guard, str], width: int, color_scheme: str
@@ -220,6 +223,7 @@ def test_the_dashboard_passes_accessibility_checks_and_fits_desktop_and_phone_sc
         assert page.problems == []
 
 
+@pytest.mark.release
 def test_the_dashboard_still_loads_if_the_first_download_of_a_javascript_module_fails(
     browser: Any, site: tuple[Guard, str]
 ) -> None:
@@ -230,6 +234,7 @@ def test_the_dashboard_still_loads_if_the_first_download_of_a_javascript_module_
         assert ["ERR_FAILED" in text for text in page.problems] == [True]
 
 
+@pytest.mark.release
 def test_the_state_column_does_not_overlap_the_host_column_on_a_laptop_screen(browser: Any) -> None:
     """The worker table is at its most crowded here, because it also has columns with lighthouse data."""
     rank = RankView(0, False, 0.1, 7, Phase.COMPUTE, Process("node1", "boot", 5, 99))
@@ -248,6 +253,7 @@ def test_the_state_column_does_not_overlap_the_host_column_on_a_laptop_screen(br
         assert age["x"] + age["width"] < host["x"] + 8, "the state does not overlap the host column"
 
 
+@pytest.mark.release
 def test_the_dashboard_reports_a_lost_connection_and_reconnects_when_the_guard_restarts(
     browser: Any, tmp_path: Path
 ) -> None:
@@ -271,6 +277,7 @@ def test_the_dashboard_reports_a_lost_connection_and_reconnects_when_the_guard_r
             assert refused == [], "only connection errors are expected"
 
 
+@pytest.mark.release
 def test_the_lighthouse_dashboard_lists_a_replica_and_the_kill_button_marks_it_as_failed(
     browser: Any, tmp_path: Path
 ) -> None:
@@ -295,8 +302,8 @@ def test_the_lighthouse_dashboard_lists_a_replica_and_the_kill_button_marks_it_a
             assert page.problems == []
 
 
-@pytest.mark.long
-@pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
+@pytest.mark.alone
+@pytest.mark.release  # a slow machine may exceed the limit on the CPU share
 def test_frequent_status_updates_of_500_workers_keep_the_page_below_50_percent_cpu(browser: Any) -> None:
     """This measures the CPU time of the page's thread, so load from other processes does not inflate it."""
     guard = SimulatedGuard(500)

@@ -22,7 +22,7 @@ from tests.lighthouse.scenario import SETTINGS
 from tests.web import browser as browsers
 from tests.web.fake_site import FakePageGuard, fake_site
 
-pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
+pytestmark = pytest.mark.integration
 
 SAVED = SavedState(2.0, 30.0, 100, True)
 MARKUP = "<img src=x> CUDA error"
@@ -46,6 +46,7 @@ while True:
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("width", "color_scheme"), [(1440, "light"), (360, "dark")])
 def test_the_dashboard_shows_a_stalled_jobs_throughput_plot_replica_states_and_stack_trace(
     browser, width, color_scheme

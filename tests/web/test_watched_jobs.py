@@ -82,8 +82,8 @@ def test_browser_metrics_and_webhook_follow_one_node_through_a_kill(job, hook, b
     ("replicas", "is_inherited"),
     [
         pytest.param(False, True, marks=pytest.mark.slow),
-        pytest.param(False, False, marks=pytest.mark.chaos),
-        pytest.param(True, True, marks=pytest.mark.chaos),
+        pytest.param(False, False, marks=pytest.mark.release),
+        pytest.param(True, True, marks=pytest.mark.release),
     ],
 )
 def test_a_separate_lighthouse_counts_and_posts_a_failure_once(job, hook, replicas, is_inherited):
@@ -100,7 +100,7 @@ def test_a_separate_lighthouse_counts_and_posts_a_failure_once(job, hook, replic
     assert "no dashboard" not in job.logs()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_an_older_lighthouse_keeps_its_port_and_its_webhook(job, hook, tmp_path_factory):
     job.variables |= variables(port := reserve_ports(), hook)
     address = start_lighthouse(job, PYTHONPATH=unpack("13b36b59", tmp_path_factory.mktemp("release")))
@@ -112,7 +112,7 @@ def test_an_older_lighthouse_keeps_its_port_and_its_webhook(job, hook, tmp_path_
     assert "invalid frame" not in job.logs()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_replicas_without_a_directory_follow_the_environment_variables(job, hook):
     node = job.launch(REPLICA, "--replicas=2", **variables(port := reserve_ports(), hook))
     kill_worker(job, port)
@@ -123,7 +123,7 @@ def test_replicas_without_a_directory_follow_the_environment_variables(job, hook
     assert hook.events() == ["replica_failed", "job_finished"]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("replicas", [False, True])
 def test_a_takeover_repeats_no_post_and_moves_the_dashboard(job, hook, replicas):
     port, script = reserve_ports(), REPLICA if replicas else WORLD
@@ -145,7 +145,7 @@ def test_a_takeover_repeats_no_post_and_moves_the_dashboard(job, hook, replicas)
     assert hook.events() == ["replica_failed"] * 2 + ["job_finished"]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("ending", ["job_stopped", "job_failed"])
 def test_three_nodes_without_a_directory_post_one_end(job, hook, ending):
     options = ["--nnodes=3", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=15"]
@@ -164,7 +164,7 @@ def test_three_nodes_without_a_directory_post_one_end(job, hook, ending):
     assert [each for each in hook.events() if each.startswith("job_")] == [ending], job.logs()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_job_recovers_and_exits_while_its_webhook_and_a_client_hang(job, hook):
     hook.hangs = True
     node = job.launch(
@@ -178,7 +178,7 @@ def test_a_job_recovers_and_exits_while_its_webhook_and_a_client_hang(job, hook)
     assert "did not accept the last events" in job.logs()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_used_port_is_an_error_for_the_option_and_a_warning_for_the_variable(job):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

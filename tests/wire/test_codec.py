@@ -207,7 +207,7 @@ def test_truncated_frames_and_trailing_bytes_are_rejected(message, data):
     rejection_of(frame + data.draw(st.binary(min_size=1, max_size=20)))
 
 
-@pytest.mark.sample(5)
+@pytest.mark.subset("Hello", "Heartbeat", "QuorumRequest")
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
 def test_decoding_a_frame_with_one_corrupted_byte_raises_nothing_but_protocol_error(kind, seed=7):
     """Try all 255 other values for every byte of a valid frame."""
@@ -469,7 +469,7 @@ def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
     return (*array[:at], with_an_odd_value(array[at], data), *array[at + 1 :])
 
 
-@pytest.mark.sample(5)
+@pytest.mark.subset("Hello", "Heartbeat", "QuorumRequest")
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
 def test_the_decoder_accepts_a_mutated_message_exactly_when_a_reference_validator_does(kind):
     """The reference validator is an independent implementation that checks the type annotations."""

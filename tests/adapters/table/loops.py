@@ -12,7 +12,7 @@ samples and the final weights with plain PyTorch. ``loader.epochs(n)`` and ``man
 without a warning. ``wrong_results`` lists the cells that differ.
 
 ``make test-all`` takes one restart point for each script. To select cells, run, for example,
-``pytest tests/adapters/table/test_prepare.py -k 'range_with_next and resume'``.
+``pytest tests/adapters/table/test_prepare.py --tier=all -k 'range_with_next and resume'``.
 """
 
 from __future__ import annotations

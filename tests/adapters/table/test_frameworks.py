@@ -37,8 +37,7 @@ def reset_accelerate():
     GradientState._reset_state()
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1, per="script")
+@pytest.mark.subset
 @pytest.mark.parametrize(
     ("script", "restart"),
     cells(with_frameworks.SCRIPTS, RESTARTS) + cells(with_frameworks.RESUME_SCRIPTS, RESUMES),
@@ -50,7 +49,7 @@ def test_cell(script, restart, tmp_path, request):
     check(script, restart, tmp_path, job)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.subset("accelerate-epochs-Accumulation", "lightning-accumulation")
 @pytest.mark.parametrize(
     "script",
     [each for each in with_frameworks.SCRIPTS if re.search("(?i)accumulation|global_?batch", each.name)],

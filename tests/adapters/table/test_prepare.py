@@ -23,6 +23,9 @@ WITH_TWO_RANKS = (
     "prepare-while_checks_epoch_last-Usual",
 )
 
+UNAMBIGUOUS = [script for script in LOOP_SCRIPTS if script.promise is not Promise.AMBIGUOUS]
+AMBIGUOUS = [script for script in LOOP_SCRIPTS if script.promise is Promise.AMBIGUOUS]
+
 # A script steps its scheduler in an empty pass, or after a discarded step.
 pytestmark = pytest.mark.filterwarnings("ignore:.*`lr_scheduler.step\\(\\)`")
 
@@ -33,10 +36,12 @@ def forkserver():
         yield forkserver
 
 
-@pytest.mark.sample(1, per="script")
+@pytest.mark.subset
 @pytest.mark.parametrize(
     ("script", "restart"),
-    cells(LOOP_SCRIPTS, RESTARTS)
+    # The next test has the remaining cell of these scripts.
+    cells(UNAMBIGUOUS, [restart for restart in RESTARTS if restart != "resume_mid_epoch"])
+    + cells(AMBIGUOUS, RESTARTS)
     + cells(BODY_SCRIPTS, MAIN_RESTARTS)
     + cells(RESUME_SCRIPTS, RESUMES)
     + cells(JOIN_SCRIPTS, JOINS),
@@ -48,7 +53,7 @@ def test_cell(script, restart, tmp_path, patient_lighthouse):
 
 @pytest.mark.parametrize(
     "script",
-    [each for each in LOOP_SCRIPTS if each.promise is not Promise.AMBIGUOUS],
+    UNAMBIGUOUS,
     ids=lambda script: script.name,
 )
 def test_loop_resumes_within_an_epoch(script, tmp_path):
@@ -65,9 +70,8 @@ def test_only_the_stated_wrong_result_is_an_expected_failure(tmp_path, monkeypat
         check(script, "resume_mid_epoch", tmp_path / "other", None)
 
 
-@pytest.mark.rotating
+@pytest.mark.subset
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("script", "restart"),
     cells(

@@ -363,7 +363,7 @@ print(statement)
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_process_exits_with_code_0_while_an_allreduce_is_pending() -> None:
     """Without cleanup, torch's threads could crash the process or delay its exit by up to ten minutes."""

@@ -73,8 +73,7 @@ os.read(0, 1)
 """
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.subset("isolated-fabric")
 @pytest.mark.parametrize(
     ("named", "nccl"), [("isolated", "fabric"), ("isolated", ""), ("fabric", "isolated")]
 )
@@ -91,7 +90,7 @@ def test_the_group_connects_wherever_the_scripts_own_group_does(job, named, nccl
     assert nodes.finish().count("gathered [None, None]") == 2, nodes.output
 
 
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("pytorch", ["installed", "old"])
 def test_the_group_fits_a_limit_of_as_many_open_files_as_ranks(job, pytorch):  # noqa: F811
     """This is 1,024 ranks with 1,024 open files, scaled down."""

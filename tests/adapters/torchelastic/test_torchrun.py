@@ -24,7 +24,7 @@ from tests.adapters.torchelastic.peer_script import CONNECT_TO_PEERS
 from tests.harness.process import REPOSITORY
 from tests.lighthouse.running import Running
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 WORKER_S = 120.0
 """Starting torch can take half a minute on a loaded machine."""
@@ -113,6 +113,7 @@ class Agent(Running):
         super().__exit__(*exception)
 
 
+@pytest.mark.release
 def test_the_job_continues_after_a_node_fails_and_admits_a_replacement(
     address: str, environ: dict[str, str]
 ) -> None:
@@ -143,7 +144,7 @@ def test_a_worker_failure_restarts_all_nodes_and_increments_their_restart_count(
         assert [node.wait() for node in nodes] == [0, 0]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_finished_node_exits_with_an_error_if_the_other_node_is_killed_while_still_training(
     address: str, environ: dict[str, str]
 ) -> None:
@@ -160,6 +161,7 @@ def test_a_finished_node_exits_with_an_error_if_the_other_node_is_killed_while_s
         assert other.wait() == 1
 
 
+@pytest.mark.release
 def test_a_run_without_an_rdzv_id_is_rejected(address: str) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
@@ -184,6 +186,7 @@ def test_a_fatal_worker_failure_closes_the_rendezvous_with_the_node_name_rank_an
     )
 
 
+@pytest.mark.release
 def test_importing_torch_registers_the_rendezvous_backend_without_importing_its_implementation(
     environ: dict[str, str],
 ) -> None:

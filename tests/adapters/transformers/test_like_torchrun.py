@@ -12,7 +12,7 @@ from benchmarks import fleet
 from tests.adapters.torch.jobs import ForkedReplicas
 from tests.harness.forkserver import ForkServer
 
-pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
+pytestmark = pytest.mark.integration
 
 if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
     pytest.skip("Transformers is not installed", allow_module_level=True)
@@ -62,7 +62,7 @@ def through_failures(new_job, program, ranks, **options):
     return results
 
 
-@pytest.mark.rotating
+@pytest.mark.subset("language_model-1-{}")
 @pytest.mark.parametrize(
     ("program", "ranks", "options"),
     [
@@ -71,9 +71,11 @@ def through_failures(new_job, program, ranks, **options):
         ("language_model", 1, {}),
         ("classifier", 1, {}),
         ("classifier", 1, {"has_own_loss": True}),
-        pytest.param("language_model", 2, {"num_train_epochs": 5}, marks=pytest.mark.chaos),
-        pytest.param("language_model", 1, {"average_tokens_across_devices": False}, marks=pytest.mark.chaos),
-        pytest.param("distillation", 1, {"dataloader_num_workers": 1}, marks=pytest.mark.chaos),
+        pytest.param("language_model", 2, {"num_train_epochs": 5}, marks=pytest.mark.release),
+        pytest.param(
+            "language_model", 1, {"average_tokens_across_devices": False}, marks=pytest.mark.release
+        ),
+        pytest.param("distillation", 1, {"dataloader_num_workers": 1}, marks=pytest.mark.release),
         pytest.param("embeddings", 1, {}, marks=needs("sentence_transformers")),
     ],
     ids=str,
@@ -86,6 +88,7 @@ def test_the_weights_match_ddp_through_a_kill_and_a_preemption(new_job, program,
         assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
+@pytest.mark.release
 def test_replicas_that_the_script_has_not_declared_do_not_enlarge_the_step(new_job):
     options = {"max_steps": 2, "max_grad_norm": 0, "train_sampling_strategy": "sequential"}
     with new_job("plain") as job:
@@ -100,8 +103,9 @@ def lines(directory, name):
     return Counter(line for path in directory.glob(f"{name}-*.txt") for line in path.read_text().splitlines())
 
 
+@pytest.mark.release
 @needs("trl")
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_grpo_scores_and_trains_on_each_prompt_as_often_as_with_ddp(new_job, tmp_path, ranks):
     with new_job("plain") as job:
         job.run("grpo", 1, 2 * ranks)
@@ -113,7 +117,7 @@ def test_grpo_scores_and_trains_on_each_prompt_as_often_as_with_ddp(new_job, tmp
 
 
 @needs("trl")
-@pytest.mark.chaos
+@pytest.mark.release
 def test_grpo_trains_on_the_same_prompts_in_each_step_through_a_kill_and_a_preemption(new_job, tmp_path):
     with new_job("plain") as job:
         job.run("grpo", 1, 2)

@@ -231,7 +231,7 @@ def test_check_node_rejects_an_invalid_timeout():
     assert "--timeout" in result.output and "soon" in result.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_check_node_multiplies_on_the_cpu_without_a_gpu():
     pytest.importorskip("torch")
     result = CliRunner(env={"CUDA_VISIBLE_DEVICES": ""}).invoke(

@@ -14,7 +14,7 @@ from tests.harness.ports import master_port
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.release
 LAUNCHER = """
 import os, socket
 socket.gethostname = lambda: os.environ["NODE"]

@@ -20,7 +20,7 @@ from tests.harness.ports import master_port, reserve_ports
 from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 REPLICA = """\
 import os, sys, time
@@ -98,7 +98,6 @@ def procguard(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-@pytest.mark.sample(1)
 def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_lighthouse(run, tmp_path):
     options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, arguments=("job", "0.5")) for _ in range(2)]
@@ -123,8 +122,7 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     assert "lost together with the lighthouse" in (tmp_path / "shared" / "report.html").read_text()
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_successor(run, tmp_path):
     options = "--replicas=3", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 
@@ -151,6 +149,7 @@ def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_su
     assert_exact(tmp_path, 2)
 
 
+@pytest.mark.release
 def test_a_frozen_host_that_wakes_after_a_takeover_follows_its_successor(run, tmp_path):
     options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, arguments=("job", "3")) for _ in range(2)]
@@ -177,6 +176,7 @@ def test_one_world_continues_on_a_spare_after_losing_the_host_of_its_rendezvous(
     finish(tmp_path, nodes)
 
 
+@pytest.mark.release
 def test_nodes_whose_checkpoint_directories_are_not_shared_do_not_train_separately(run, tmp_path):
     options = "--replicas=2", "--nnodes=2", f"--master-port={reserve_ports()}"
     nodes = [run(REPLICA, *options, f"--checkpoint-dir={name}", arguments=("job", "1")) for name in "ab"]
@@ -185,6 +185,7 @@ def test_nodes_whose_checkpoint_directories_are_not_shared_do_not_train_separate
     assert not (tmp_path / "job.steps").exists()
 
 
+@pytest.mark.release
 def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run, tmp_path):
     rates = {f"job{at}": 1 + at for at in range(3)}
     jobs = [run(REPLICA, "--replicas=2", arguments=(name, str(rate))) for name, rate in rates.items()]
@@ -196,7 +197,8 @@ def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run,
         assert_exact(tmp_path, rate, name)
 
 
-@pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.chaos)])
+@pytest.mark.release
+@pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.release)])
 def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_first(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 
@@ -214,7 +216,7 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
     assert [row[0] for row in lines(tmp_path / "rounds")] == ["first", "first"]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("mode", [["--replicas=2"], []])
 def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_starts(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
@@ -232,6 +234,7 @@ def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_sta
     finish(tmp_path, [first, replacement])
 
 
+@pytest.mark.release
 def test_node_0_does_not_use_a_separate_lighthouse_that_has_its_port(run):
     with Lighthouse(f"--port={(port := reserve_ports())}") as lighthouse:
         lighthouse.listening()
@@ -239,6 +242,7 @@ def test_node_0_does_not_use_a_separate_lighthouse_that_has_its_port(run):
         assert (node.wait(60), f"port {port}" in node.stderr.read()) == (2, True)
 
 
+@pytest.mark.release
 def test_a_launcher_skips_a_port_that_another_server_has(run, tmp_path):
     with socket.create_server(("127.0.0.1", port := reserve_ports())):
         options = "--replicas=2", "--nnodes=2", "--checkpoint-dir=shared", f"--master-port={port}"

@@ -26,7 +26,7 @@ from tests.harness.ports import master_port, reserve_ports
 from tests.harness.training import Training
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(3)]
+pytestmark = pytest.mark.slow
 
 SENDER = f"{getpass.getuser()} on {socket.gethostname()}"
 OPEN = "Any process that can reach the lighthouse"
@@ -55,6 +55,7 @@ def public_variables(job):
     }
 
 
+@pytest.mark.subset("2")
 @pytest.mark.parametrize("count", [1, 2])
 def test_only_a_replica_with_the_directory_joins_and_the_console_names_it(job, tmp_path, count):
     nodes = [job.launch(REPLICA, *options(count), arguments=ARGUMENTS) for _ in range(count)]
@@ -74,6 +75,7 @@ def test_only_a_replica_with_the_directory_joins_and_the_console_names_it(job, t
     assert_exact(tmp_path, 0.5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("count", [1, 2])
 def test_kill_works_with_the_directory_but_not_with_a_copy(job, tmp_path, count):
     nodes = [job.launch(REPLICA, *options(count), arguments=ARGUMENTS) for _ in range(count)]
@@ -101,6 +103,7 @@ def test_drain_stops_all_nodes_of_one_world_and_its_spare(job, tmp_path):
         node.expect(f"Stopping the job at the request of {SENDER}: upgrade")
 
 
+@pytest.mark.release
 def test_a_drained_pytorch_job_with_an_added_replica_resumes_with_the_right_weights(tmp_path):
     with Training(tmp_path) as job:
         nodes = [job.node(*options()) for _ in range(2)]
@@ -134,6 +137,7 @@ with Checkpointer(None, model, optimizer, snapshot_every=1000) as checkpointer:
 """
 
 
+@pytest.mark.release
 def test_drain_saves_the_last_step_of_one_world(job, tmp_path):
     nodes = [job.launch(CHECKPOINTED, *options(replicas=0)) for _ in range(2)]
     job.until(lambda: len(job.lines("steps")) > 10, within_s=LONG_DEADLINE_S)
@@ -147,6 +151,7 @@ def test_drain_saves_the_last_step_of_one_world(job, tmp_path):
         node.expect("Stopped at step")
 
 
+@pytest.mark.release
 def test_drain_of_the_whole_job_accepts_only_a_replica_of_that_job(job, tmp_path):
     script = REPLICA.replace("while True:", "while not manager.should_stop():")
     nodes = [job.launch(script, *options(), arguments=ARGUMENTS) for _ in range(2)]
@@ -157,6 +162,7 @@ def test_drain_of_the_whole_job_accepts_only_a_replica_of_that_job(job, tmp_path
     assert (result.returncode, job.wait(nodes)) == (0, [143, 143]), result.stderr + job.logs()
 
 
+@pytest.mark.release
 def test_drain_outlasts_a_takeover_and_the_crash_of_a_drained_replica(job, tmp_path):
     crash = "if os.path.exists('crashed'): break\n        Path('crashed').touch(); os._exit(1)"
     script = REPLICA.replace("while True:", f"while True:\n    if manager.should_stop():\n        {crash}")
@@ -168,6 +174,7 @@ def test_drain_outlasts_a_takeover_and_the_crash_of_a_drained_replica(job, tmp_p
     assert (result.returncode, job.wait(nodes)) == (0, [143]), result.stderr + job.logs()
 
 
+@pytest.mark.release
 def test_a_spare_joins_after_the_key_was_deleted(job, tmp_path):
     nodes = [job.launch(REPLICA, *options(), arguments=ARGUMENTS) for _ in range(2)]
     await_steps(tmp_path, 2)
@@ -177,6 +184,7 @@ def test_a_spare_joins_after_the_key_was_deleted(job, tmp_path):
     finish(tmp_path, nodes)
 
 
+@pytest.mark.release
 def test_a_job_with_a_fixed_address_says_once_that_it_is_open(job, tmp_path):
     common = "--replicas=2", "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
     nodes = [job.launch(REPLICA, *common, f"--node-rank={rank}", arguments=ARGUMENTS) for rank in range(2)]
@@ -184,6 +192,7 @@ def test_a_job_with_a_fixed_address_says_once_that_it_is_open(job, tmp_path):
     assert finish(tmp_path, nodes).count(OPEN) == 1
 
 
+@pytest.mark.release
 def test_a_script_can_still_use_an_open_lighthouse_of_its_own(job, tmp_path):
     port = reserve_ports()
     job.spawn(sys.executable, "-m", "procguard.lighthouse.cli", f"--port={port}", "--state-dir=own").expect(
@@ -196,6 +205,7 @@ def test_a_script_can_still_use_an_open_lighthouse_of_its_own(job, tmp_path):
     assert [node.poll() for node in nodes] == [None, None]
 
 
+@pytest.mark.release
 def test_trainers_of_the_last_release_run_with_the_key(job, tmp_path, tmp_path_factory):
     source = unpack(LATEST, tmp_path_factory.mktemp("release"))
     command = "--no-python", "env", f"PYTHONPATH={source}", sys.executable

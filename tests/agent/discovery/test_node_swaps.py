@@ -86,7 +86,7 @@ def await_starts(job, count):
     job.until(lambda: len(job.lines("starts")) >= count, f"{count} workers have started")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("crashes")
 @pytest.mark.parametrize("fault", ["crashes", "drain"])
 def test_a_spare_takes_the_ranks_of_the_node_that_hosts_the_lighthouse(job, fault):
     conf = f"--rdzv-conf=lighthouse_port={reserve_ports()}"
@@ -113,7 +113,7 @@ def test_a_spare_takes_the_ranks_of_the_node_that_hosts_the_lighthouse(job, faul
     assert reason in first.output and reason in second.output and "was lost" not in second.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
 def test_a_job_with_a_drain_and_a_bad_host_ends_with_the_weights_of_torchrun(job, wrapper):
     use_hosts(job, 5)
@@ -150,7 +150,7 @@ def test_a_job_with_a_drain_and_a_bad_host_ends_with_the_weights_of_torchrun(job
     assert (job.directory / "final-4").read_text() == (job.directory / "final-plain").read_text()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options",
     [
@@ -180,7 +180,7 @@ def test_the_first_node_is_replaced_at_a_new_address(job, options):
     assert job.wait([second, replacement]) == [0, 0], job.logs()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("SIGUSR2")
 @pytest.mark.parametrize("number", [*PREEMPTION_SIGNALS, signal.SIGQUIT], ids=lambda each: each.name)
 def test_a_signal_to_every_process_leaves_a_checkpoint(job, number):
     pytest.importorskip("torch")

@@ -19,7 +19,7 @@ from tests.harness.ports import master_port, reserve_ports
 from tests.harness.process import Subprocess
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 PROGRAM = """\
 import os, sys, time
@@ -108,6 +108,7 @@ def test_workers_restart_with_the_new_world_size_when_a_node_joins_and_when_it_i
     assert errors.count("Restarting all workers (not counted toward --max-restarts)") == 2
 
 
+@pytest.mark.release
 def test_a_node_leaves_on_sigterm_and_the_job_continues(nodes: Agents) -> None:
     first, second = (nodes.agent(name, "--nnodes=1:2") for name in "ab")
     until(
@@ -152,6 +153,7 @@ def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_no
         assert first_words(errors) in ([], ["Running", "Finished"])
 
 
+@pytest.mark.release
 def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(job: Job) -> None:
     port = master_port()
     nodes = Agents(job, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
@@ -166,6 +168,7 @@ def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_l
     assert [agent.returncode for agent in agents] == [0, 0]
 
 
+@pytest.mark.release
 def test_node_1_exits_with_the_retry_code_when_node_0_and_its_lighthouse_are_stopped(job: Job) -> None:
     port = master_port()
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
@@ -178,6 +181,7 @@ def test_node_1_exits_with_the_retry_code_when_node_0_and_its_lighthouse_are_sto
     assert f"127.0.0.1:{port + 10}" in errors
 
 
+@pytest.mark.release
 def test_a_finished_node_exits_with_the_retry_code_if_node_0_and_its_lighthouse_are_killed(job: Job) -> None:
     """Node 1's worker succeeds, but node 0, which hosts the lighthouse, is killed before it finishes."""
     options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
@@ -190,6 +194,7 @@ def test_a_finished_node_exits_with_the_retry_code_if_node_0_and_its_lighthouse_
     assert second.returncode == 200
 
 
+@pytest.mark.release
 def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(job: Job) -> None:
     port, nodes = master_port(), Agents(job, "--nnodes=2")
     places = [(each, rank) for each in (port, port + 1) for rank in (0, 1)]
@@ -200,6 +205,7 @@ def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(job: Job
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
+@pytest.mark.release
 def test_using_a_separate_lighthouse_without_a_rendezvous_id_is_a_usage_error(
     run: Run, lighthouse_address: str
 ) -> None:
@@ -209,6 +215,7 @@ def test_using_a_separate_lighthouse_without_a_rendezvous_id_is_a_usage_error(
     assert "--rdzv-id" in errors
 
 
+@pytest.mark.release
 def test_an_agent_exits_with_the_retry_code_if_no_peer_joins_or_the_lighthouse_is_unreachable(
     run: Run, lighthouse_address: str
 ) -> None:

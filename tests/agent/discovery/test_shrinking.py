@@ -14,7 +14,7 @@ from tests.adapters.torch.checkpointing.runs import assert_equals_reference
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.chaos, pytest.mark.long]
+pytestmark = pytest.mark.release
 
 SCRIPT = f"""\
 import os, runpy, sys

@@ -45,8 +45,8 @@ def test_a_job_without_a_snapshot_is_not_restarted(job):
     assert starts_of(job, f"{STARTS}os._exit(7)") == 1
 
 
+@pytest.mark.subset("options0-4")
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("options", "starts"), [((), 4), (("--max-restarts=0",), 1)])
 def test_a_job_with_a_snapshot_is_restarted_until_it_makes_no_progress(job, options, starts):
     pytest.importorskip("torch")

@@ -42,8 +42,8 @@ def test_a_link_is_down_only_if_both_a_connection_and_the_probe_fail():
         assert (first.probe(lossy, nodes), first.probe(silent, nodes)) == ((), (1,))
 
 
+@pytest.mark.subset("mismatch-mismatched collectives: rank 1")
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("act", "cause"),
     [
@@ -59,8 +59,7 @@ def test_a_certain_deadlock_is_named_and_restarted_without_the_timeout(job, act,
     assert cause in output.partition("Starting restart 1")[0] and "1 failure" in output, output
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 def test_without_a_spare_all_nodes_name_a_broken_link_and_wait_for_it_after_one_restart(job):
     pytest.importorskip("torch")
     world = StandstillJob(job, "large_collective", nodes=3)

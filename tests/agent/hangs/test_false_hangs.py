@@ -18,7 +18,7 @@ from procguard.wire.progress_messages import Report
 from tests.agent.hangs.virtual_time import Detector
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 FAKE_COLLECTIVES = """\
 import glob, os, shutil, sys, time
@@ -51,6 +51,7 @@ def test_a_hang_is_detected_after_the_worker_replaces_itself_with_os_execv(run):
     assert "hung: no collective progress" in errors
 
 
+@pytest.mark.release
 def test_a_hang_is_detected_after_the_worker_calls_os_execv_inside_pause_progress(run):
     program = (
         "import os, sys\nfrom procguard.client import *\nreport_progress(1)\nwith pause_progress():\n"
@@ -60,6 +61,7 @@ def test_a_hang_is_detected_after_the_worker_calls_os_execv_inside_pause_progres
     assert "hung: no step" in errors
 
 
+@pytest.mark.release
 def test_a_worker_that_closes_the_hooks_file_descriptors_is_not_treated_as_hung(run):
     """``procguard-run`` stops receiving progress reports, logs a warning, and lets the worker finish."""
     running = run(FAKE_COLLECTIVES + "train(0.5)\nos.closerange(3, 100)\ntrain(3)", "--progress-timeout=1")
@@ -68,6 +70,7 @@ def test_a_worker_that_closes_the_hooks_file_descriptors_is_not_treated_as_hung(
     assert "no longer run the hook" in errors
 
 
+@pytest.mark.release
 def test_a_script_that_only_uses_pause_progress_is_still_monitored_through_its_collectives(run):
     """The script imports ``report_progress`` but never calls it.
 
@@ -99,6 +102,7 @@ def test_suspending_the_launcher_and_its_workers_for_longer_than_the_timeout_is_
     assert running.returncode == 0, errors
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
 def test_send_recv_calls_a_slow_torch_compile_and_work_after_destroy_process_group_are_not_hangs(run):
     program = """\

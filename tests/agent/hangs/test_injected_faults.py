@@ -30,12 +30,12 @@ def check(trials, directory):
     assert [str(result) for result in results if not result.is_right] == []
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_diagnosis_names_the_faulty_rank_and_line_for_each_fault_kind(tmp_path):
     check(plan(KINDS, 0, [(3,)]), tmp_path)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_the_diagnosis_names_the_faulty_rank_and_line_in_single_node_and_multi_node_jobs(tmp_path, layout):
     names = [name for name in FAULTS if name != "hydra" or find_spec("hydra")]

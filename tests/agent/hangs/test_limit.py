@@ -344,8 +344,8 @@ manager.shutdown()
     ("loop", "option"),
     [
         pytest.param(WITH_CHECKPOINTER, "--max-restarts=1", marks=pytest.mark.slow, id="Checkpointer"),
-        pytest.param(WITH_PREPARE, "--max-restarts=1", marks=pytest.mark.chaos, id="one world"),
-        pytest.param(WITH_PREPARE, "--replicas=1", marks=pytest.mark.chaos, id="one replica"),
+        pytest.param(WITH_PREPARE, "--max-restarts=1", marks=pytest.mark.release, id="one world"),
+        pytest.param(WITH_PREPARE, "--replicas=1", marks=pytest.mark.release, id="one replica"),
     ],
 )
 def test_a_hung_job_is_diagnosed_and_resumes_from_its_snapshot(loop, option, tmp_path, no_leaked_processes):

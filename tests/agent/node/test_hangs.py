@@ -15,7 +15,7 @@ HANG = """\
 """
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("ranks_per_replica", [1, 2])
 def test_a_replica_that_hangs_while_holding_the_gil_is_restarted_after_the_timeout(ranks_per_replica):
     """Only the hung replica restarts. It rejoins, and the final weights match those of a reference run."""

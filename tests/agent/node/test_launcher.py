@@ -20,7 +20,7 @@ from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 SCRIPT = """\
 import os, time
@@ -107,6 +107,7 @@ def test_an_error_in_one_agent_restarts_only_its_group_and_sigterm_stops_all_gro
     assert not lives(survivor) and not lives(second)
 
 
+@pytest.mark.release
 def test_a_node_check_sees_the_environment_of_its_group(run, tmp_path):
     check = "--node-check=sh -c 'touch checked-$REPLICA_GROUP_ID'"
     job = run("pass", "--replicas=2", check, f"--master-port={reserve_ports()}")
@@ -120,6 +121,7 @@ def test_the_launcher_exits_with_the_exit_code_of_the_workers_if_all_groups_fail
     assert job.returncode == 5
 
 
+@pytest.mark.release
 def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, tmp_path):
     options = ("--replicas=2", "--nnodes=4", "--master-addr=127.0.0.1", f"--master-port={reserve_ports()}")
     nodes = [run(SCRIPT, *options, f"--node-rank={rank}") for rank in range(4)]
@@ -148,6 +150,7 @@ def test_one_sigterm_is_graceful_and_a_second_one_kills_the_workers(run, tmp_pat
     until(lambda: not any(map(lives, pids)), "the workers are killed")
 
 
+@pytest.mark.release
 def test_the_launcher_exits_with_2_and_names_the_port_if_the_lighthouse_port_is_in_use(run):
     port = reserve_ports()
     with socket.create_server(("127.0.0.1", port)):

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.chaos]
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 SCRIPT = """\
 import os, sys, time
@@ -56,7 +56,6 @@ def test_the_job_succeeds_only_with_its_model(run, tmp_path, first_save, other_c
     assert ("1 failure" in errors) or "kill" not in first_save, errors
 
 
-@pytest.mark.long
 def test_a_spare_saves_the_model_if_the_main_processs_node_is_lost(run, tmp_path):
     first_save = 'Path("saving." + os.environ["NODE"]).touch(); time.sleep(600)'
     script = SCRIPT.replace("FIRST_SAVE", first_save).replace("OTHER_CODE", "0")

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 SCRIPT = """\
 import json, os, threading, time
@@ -78,6 +78,7 @@ def training(run, tmp_path):
     return Training(run, tmp_path)
 
 
+@pytest.mark.release
 def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica(training):
     """Workers are killed or raise, and are restarted. Finally one is frozen, and the job exits with 0."""
     for _ in range(4):

@@ -85,7 +85,7 @@ def test_nodes_and_a_spare_at_an_endpoint_without_a_key(job):
     assert_drains(job, nodes)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_job_with_a_key_from_a_host_that_cannot_reach_its_lighthouse(job, monkeypatch, count):
     closed_port = reserve_ports()
@@ -100,7 +100,7 @@ def test_a_job_with_a_key_from_a_host_that_cannot_reach_its_lighthouse(job, monk
     assert_drains(job, nodes)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_failing_checkpoints_are_recorded_until_a_write_succeeds(job):
     full_disk = """
 from procguard.snapshots.directory import CheckpointDirectory
@@ -116,7 +116,7 @@ CheckpointDirectory.stage = stage
     assert await_status(job, lambda facts: not facts.is_checkpoint_failing)["checkpoint"]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_replicas_at_master_addr(job):
     nodes = at_master_addr(job, REPLICA, 2, "--replicas=2")
     await_steps(job.directory, 2)
@@ -124,7 +124,7 @@ def test_replicas_at_master_addr(job):
     assert_drains(job, nodes)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_replicas_show_their_spare_and_the_replica_that_stalls_them(job):
     stall = "while os.environ['REPLICA_GROUP_ID'] == '1' and os.path.exists('stall'): time.sleep(0.1)"
     script = REPLICA.replace("time.sleep(0.05)", f"time.sleep(0.05)\n    {stall}")
@@ -138,7 +138,7 @@ def test_replicas_show_their_spare_and_the_replica_that_stalls_them(job):
     assert await_status(job, lambda facts: facts.awaited)["awaited"]["replica"] == "1"
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_one_world_at_master_addr_shows_the_awaited_rank_of_another_node_and_saves_its_last_step(job):
     nodes = at_master_addr(job, STALLING, 3)
     found = await_status(job, lambda facts: facts.awaited and "train.py:10" in facts.awaited.detail)

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 SEGMENT = """\
 import os, signal, sys, time
@@ -66,6 +66,7 @@ def test_a_restarted_worker_can_recreate_the_shared_memory_of_a_killed_worker(ru
     assert not shm_path.exists()
 
 
+@pytest.mark.subset("9")
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
 def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_killed(run, shm_path, signum):
     job = run(SEGMENT, "--shutdown-timeout=0.2", arguments=(shm_path.name, "wait"))
@@ -75,6 +76,7 @@ def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_kill
     until(lambda: not shm_path.exists(), "the segment is removed")
 
 
+@pytest.mark.release
 def test_shared_memory_files_of_torch_tensors_are_removed_after_their_worker_is_killed(run):
     pytest.importorskip("torch")
     script = """\
@@ -96,6 +98,7 @@ def test_the_default_store_outlives_rank_0_and_starts_empty_after_each_reinit_or
     assert (job.returncode, output) == (0, "the store answers 1\n" * 2), errors
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("order", ["own,default", "default,own"])
 def test_a_script_can_create_a_tcp_store_on_the_master_port_before_or_after_init_process_group(run, order):
     pytest.importorskip("torch")
@@ -120,6 +123,7 @@ dist.destroy_process_group()
     assert job.returncode == 0, errors
 
 
+@pytest.mark.release
 def test_rank_0_can_bind_the_master_port_if_the_script_does_not_use_torch_distributed(run):
     script = """\
 import os, socket

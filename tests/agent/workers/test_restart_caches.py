@@ -10,7 +10,7 @@ import pytest
 
 from tests.agent.workers.test_warm_default import LAUNCHER
 
-pytestmark = [pytest.mark.chaos, pytest.mark.long]
+pytestmark = [pytest.mark.release, pytest.mark.alone]
 
 SCRIPT = """
 import glob, json, os, sys, time

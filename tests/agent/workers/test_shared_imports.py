@@ -43,7 +43,7 @@ while not os.path.exists("finish"):
 """
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("replicas", [True, False], ids=["replicas", "one world"])
 def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, replicas):
     (tmp_path / "site-packages").mkdir()

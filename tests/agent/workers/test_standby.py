@@ -21,7 +21,7 @@ from tests.guard.processes import lives
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 
 PACKAGES = {
     "plain": "import random; os.environ['SET_BY_PLAIN'] = '1'; HOME = os.environ['CACHE']\n"
@@ -123,6 +123,7 @@ def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_
     assert not lives(second)
 
 
+@pytest.mark.release
 def test_killing_the_agent_also_kills_the_standby_and_warm_workers(launcher, tmp_path):
     pid = standby(tmp_path)
     os.kill(states(tmp_path, 0)[0]["pid"], signal.SIGKILL)
@@ -166,6 +167,7 @@ while True:  # as Accelerate does in every step
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("uses_preload_list", [False, True])
 def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each_warm_worker(
     run, tmp_path, uses_preload_list
@@ -223,7 +225,7 @@ def test_the_preload_plan_omits_the_main_package_and_lists_env_vars_that_differ_
     assert {"RANK", "CACHE", "SAME"} & set(request["volatile"]) == {"RANK", "CACHE"}
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_numpy_and_torch_generate_different_random_numbers_in_each_warm_worker(run, tmp_path):
     pytest.importorskip("torch")
     script = """\

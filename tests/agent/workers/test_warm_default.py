@@ -48,9 +48,9 @@ def attempts(job, rank=0):
     return [start[:3] for start in starts]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("differs")
 @pytest.mark.parametrize(
-    "habit", ["none", "differs", "fails", "variable", pytest.param("hangs", marks=pytest.mark.chaos)]
+    "habit", ["none", "differs", "fails", "variable", pytest.param("hangs", marks=pytest.mark.release)]
 )
 def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
     launcher = launch(job, habit)
@@ -61,8 +61,8 @@ def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
     assert "--warm-restart" not in console
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
+@pytest.mark.alone
 def test_a_spare_that_replaces_rank_0_forks_its_workers_and_the_store(job):
     def node():
         return launch(job, "lost", "--nnodes=2", f"--rdzv-conf=lighthouse_port={reserve_ports()}", standbys=3)
@@ -81,7 +81,7 @@ def test_a_spare_that_replaces_rank_0_forks_its_workers_and_the_store(job):
     assert "Rank 0 serves the default store" not in job.logs()
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("habit", ["differs", "fails"])
 def test_one_warm_node_makes_all_nodes_retry_without_counting_a_restart(job, habit):
     options = "--nnodes=2", f"--rdzv-conf=lighthouse_port={reserve_ports()}"

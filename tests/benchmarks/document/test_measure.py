@@ -10,7 +10,7 @@ from benchmarks.document.suite import Benchmark
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_saved_report_records_its_command_and_git_commit_and_is_kept_if_a_rerun_fails(
     tmp_path, monkeypatch
 ) -> None:

@@ -188,7 +188,6 @@ EXIT_KINDS = {
 NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))\n"
 
 
-@pytest.mark.sample(2)
 @pytest.mark.core
 @pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_wakes_through_the_mutex_and_reports_the_exit_code_signal_or_exec(

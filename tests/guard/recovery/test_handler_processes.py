@@ -92,7 +92,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
                 os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("3")
 @pytest.mark.parametrize("kill_point_index", [1, 3, 4, 5])
 def test_new_guard_completes_the_task_reassignment_that_a_killed_guard_began(
     directory: Path, kill_point_index: int

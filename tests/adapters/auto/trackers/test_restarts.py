@@ -69,7 +69,7 @@ def losses(records, tracker):
 @pytest.fixture(scope="module")
 def server():
     if not (TRACKERS / "wandb").exists():
-        pytest.skip("wandb and MLflow are missing; make test-integrations runs their pip install")
+        pytest.skip("wandb and MLflow are missing; make test-all runs their pip install")
     modules = "lightning.pytorch.cli", "transformers.trainer", "torch.utils.tensorboard", "wandb", "mlflow"
     with serving(*modules, "mlflow.store.tracking.file_store", variables=OFFLINE) as started:
         yield started
@@ -84,21 +84,18 @@ def check_faults(experiment, faults):
     assert "cannot follow" not in experiment.output and "cannot be restored" not in experiment.output
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("features", ["lightning.pytorch own", "transformers"])
 def test_kills_before_and_after_the_first_snapshot_and_a_preemption_leave_no_trace(job, server, features):
     check_faults(Experiment(job, server, features), "SIGKILL:4 SIGKILL:8 SIGTERM:10")
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("faults", ["", "SIGKILL:end", "SIGKILL:10 SIGTERM:6 SIGKILL:8"])
 @pytest.mark.parametrize("features", ["pytorch_lightning", "transformers own id"])
 def test_the_records_equal_those_of_a_plain_job(job, server, features, faults):
     check_faults(Experiment(job, server, features), faults)
 
 
-@pytest.mark.chaos
 def test_a_run_id_that_the_user_sets_for_a_relaunch_wins(job, server):
     (experiment := Experiment(job, server, "transformers")).fail("SIGTERM:7")
     _, records = experiment.finish(WANDB_RUN_ID="chosen")
@@ -106,7 +103,7 @@ def test_a_run_id_that_the_user_sets_for_a_relaunch_wins(job, server):
     assert list(experiment.directory.glob("wandb/offline-run-*-chosen"))
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_finished_job_that_trains_longer_adds_its_steps_and_its_new_score(job, server):
     (experiment := Experiment(job, server, "lightning.pytorch own")).finish(EPOCHS=2)
     experiment.fail("SIGKILL:9")
@@ -115,7 +112,7 @@ def test_a_finished_job_that_trains_longer_adds_its_steps_and_its_new_score(job,
     assert [value for _, value in records["wandb"][0]["score"] if value > 0] == [2, 4]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_training_continues_if_the_runs_were_deleted(job, server):
     (experiment := Experiment(job, server, "transformers")).fail("SIGKILL:8")
     for name in ("mlruns", "wandb", "output"):
@@ -133,8 +130,7 @@ def test_lightning_cli_still_protects_the_config_of_another_job(job, server):
     assert experiment.output.count("config.yaml to NOT exist") == 2 and config.read_text() == "of another job"
 
 
-@pytest.mark.chaos
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("framework", ["lightning.pytorch", "transformers"])
 def test_three_ranks_end_like_torchrun_through_a_kill_and_a_preemption(job, server, framework):
     def launch(name, *options, **keywords):

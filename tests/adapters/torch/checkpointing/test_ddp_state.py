@@ -21,7 +21,6 @@ from tests.harness.forkserver import ForkServer
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.sample(5),
     pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)"),
 ]
 
@@ -69,6 +68,7 @@ def test_equal_tensors_are_stored_once_and_views_of_the_weights_not_at_all(runs)
     assert "state of another rank" not in runs.logs()
 
 
+@pytest.mark.subset("snapshot")
 @pytest.mark.parametrize("saved_by", ["snapshot", "close"])
 def test_one_weight_that_differs_on_one_rank_returns_to_that_rank(runs, make_keeper, saved_by):
     keepers = [make_keeper()] * RANKS if saved_by == "snapshot" else None
@@ -78,6 +78,7 @@ def test_one_weight_that_differs_on_one_rank_returns_to_that_rank(runs, make_kee
     assert runs.starts()[1] >= 11
 
 
+@pytest.mark.subset("10-3")
 @pytest.mark.parametrize(("diverge_at", "ranks"), [(99, RANKS), (10, RANKS), (10, 2)])
 def test_an_exit_handler_stores_one_copy_and_a_resume_warns_if_the_ranks_had_differed(
     runs, diverge_at, ranks
@@ -109,6 +110,7 @@ def forget_newest_mirror(keepers):
                 held.slot.clear()
 
 
+@pytest.mark.subset
 @pytest.mark.parametrize("route", ["memory", "launchers", "other nodes"])
 @pytest.mark.parametrize("lost", [0, 2])
 def test_a_lost_nodes_rank_resumes_with_its_own_rng_state_from_a_mirror_without_weights(
@@ -136,6 +138,7 @@ def test_a_lost_nodes_rank_resumes_with_its_own_rng_state_from_a_mirror_without_
     assert (f"snapshot of step {runs.starts()[1]} in memory" in runs.logs()) == (route == "memory")
 
 
+@pytest.mark.subset("launcher")
 @pytest.mark.parametrize("writer", ["launcher", "resume"])
 def test_the_only_survivor_of_three_nodes_saves_its_newest_snapshot(runs, make_keeper, writer):
     keepers = [make_keeper() for _ in range(RANKS)]

@@ -264,7 +264,7 @@ def test_without_hard_links_each_checkpoint_is_written_in_full(tmp_path, monkeyp
     assert [own_layers(save(tmp_path)) for _ in range(2)] == [2, 2]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_two_ranks_that_are_killed_end_like_an_uninterrupted_torchrun_job(tmp_path, layout):
     script = Path(__file__).with_name("frozen_trainer.py")

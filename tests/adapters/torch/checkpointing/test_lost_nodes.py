@@ -31,7 +31,7 @@ from tests.adapters.torch.checkpointing import test_ranks, trainer
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(2)]
+pytestmark = pytest.mark.slow
 
 forkserver, runs, make_keeper = test_ranks.forkserver, test_ranks.runs, test_ranks.make_keeper
 
@@ -59,6 +59,7 @@ def train_until_hung(runs, *words, keepers, holder, **options):
     return max(mirrored_steps(holder), default=0)
 
 
+@pytest.mark.subset("spare")
 @pytest.mark.parametrize(
     ("words", "has_spare"),
     [
@@ -80,6 +81,7 @@ def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper,
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("words", [FSDP, (*FSDP, "--hsdp")], ids=["fsdp", "hsdp"])
 def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_lost_too(
     runs, make_keeper, words
@@ -107,6 +109,7 @@ def test_spares_resume_from_the_mirror_without_the_disk_even_if_the_first_is_los
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 def test_a_replacement_gets_its_mirror_before_the_first_step_so_that_the_other_node_may_be_lost_too(
     runs, make_keeper
 ):
@@ -130,6 +133,7 @@ def test_a_replacement_gets_its_mirror_before_the_first_step_so_that_the_other_n
     assert runs.logs().count("Going back") <= 1, "the second restart has lost nothing"
 
 
+@pytest.mark.release
 def test_the_steps_of_an_abandoned_attempt_are_not_reported_as_lost_again(runs, make_keeper):
     lost, survivor = make_keeper(), make_keeper()
     survivor._writer._save = lambda *_: None
@@ -143,6 +147,7 @@ def test_the_steps_of_an_abandoned_attempt_are_not_reported_as_lost_again(runs, 
     assert runs.logs().count("Going back") == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("change", ["nodes", "layout"])
 def test_a_mirror_that_does_not_fit_the_new_ranks_reaches_them_through_the_disk(runs, make_keeper, change):
     lost, survivor, spare = make_keeper(), make_keeper(), make_keeper()
@@ -171,6 +176,7 @@ def until_saved(runs):
     return runs.checkpoints.steps()
 
 
+@pytest.mark.release
 def test_a_replicated_model_is_not_mirrored(runs, make_keeper):
     keepers = [make_keeper(), make_keeper()]
     assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) > 0
@@ -191,6 +197,7 @@ def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollbac
     assert "Going back from step 7 to step 0" in runs.logs()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("size", [1, 2], ids=["only node", "one of two nodes"])
 def test_a_resume_waits_for_a_leaving_node_with_a_slow_disk(runs, make_keeper, monkeypatch, size):
     keepers = [make_keeper() for _ in range(size)]
@@ -207,6 +214,7 @@ def test_a_resume_waits_for_a_leaving_node_with_a_slow_disk(runs, make_keeper, m
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("keeps_lighthouse", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
     runs, make_keeper, keeps_lighthouse
@@ -252,7 +260,8 @@ def await_steps(runs, *replicas):
     runs.until(lambda: min(map(count, replicas)) >= 10)
 
 
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.chaos)])
+@pytest.mark.release
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_one_checkpoint_is_written_when_failures_leave_one_replica(runs, ranks):
     with lighthouse(*PATIENT) as address:
         replicas = [start_replica(runs, address, each, ranks=ranks) for each in range(3)]
@@ -268,7 +277,7 @@ def test_one_checkpoint_is_written_when_failures_leave_one_replica(runs, ranks):
     runs.assert_trained(saved)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_the_last_replica_writes_no_extra_checkpoint_if_its_peer_stops_gracefully(runs):
     with lighthouse(*PATIENT) as address:
         leaving, _ = (start_replica(runs, address, each, ranks=1) for each in range(2))
@@ -280,7 +289,7 @@ def test_the_last_replica_writes_no_extra_checkpoint_if_its_peer_stops_gracefull
         assert runs.checkpoints.steps() == [last]
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_restarted_replica_that_trains_alone_writes_a_checkpoint(runs, make_keeper):
     keepers = [make_keeper()]
     with lighthouse(*PATIENT) as address:
@@ -291,6 +300,7 @@ def test_a_restarted_replica_that_trains_alone_writes_a_checkpoint(runs, make_ke
         assert runs.until(runs.checkpoints.steps) == [runs.starts()[-1] + 1]
 
 
+@pytest.mark.release
 def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
     with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0, "NUM_REPLICA_GROUPS": 1}
@@ -330,7 +340,7 @@ def two_launchers(runs, *words, nnodes, fault, mirrors, launcher=PROCGUARD_RUN):
             runs.kill()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.release
 def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(runs):
     require_fsdp2()
     with two_launchers(
@@ -341,9 +351,10 @@ def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(run
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("words", "mirrors"),
-    [(FSDP, True), pytest.param(FSDP[1:], False, marks=pytest.mark.chaos)],
+    [(FSDP, True), pytest.param(FSDP[1:], False, marks=pytest.mark.release)],
     ids=["fsdp", "ddp"],
 )
 def test_procguard_run_saves_when_the_other_node_is_killed_and_no_round_can_form(runs, words, mirrors):

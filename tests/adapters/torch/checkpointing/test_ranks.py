@@ -34,7 +34,7 @@ from tests.harness.forkserver import ForkServer
 from tests.harness.waiting import LONG_DEADLINE_S
 from tests.lighthouse.running import PATIENT
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(4)]
+pytestmark = pytest.mark.slow
 
 MODES = pytest.mark.parametrize(
     "mode", [(), ("--fsdp",), ("--checkpointer",), ("--checkpointer", "--fsdp")], ids=" ".join
@@ -62,7 +62,7 @@ def make_keeper(monkeypatch):
         yield lambda: stack.enter_context(closing(SnapshotServer()))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("--fsdp")
 @MODES
 def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, make_keeper, mode):
     keepers = [make_keeper()] * 2
@@ -73,6 +73,7 @@ def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, 
     runs.assert_trained(12)
 
 
+@pytest.mark.subset("--checkpointer --fsdp")
 @MODES
 def test_a_job_stopped_by_sigusr1_resumes_from_its_checkpoint_with_a_different_world_size(runs, mode):
     runs.run(*mode, "--faults", "3:1:SIGUSR1", code=143)
@@ -84,6 +85,7 @@ def test_a_job_stopped_by_sigusr1_resumes_from_its_checkpoint_with_a_different_w
     runs.assert_trained(12)
 
 
+@pytest.mark.subset("--checkpointer")
 @pytest.mark.parametrize("mode", [(), ("--checkpointer",)], ids=" ".join)
 def test_ctrl_c_on_one_rank_makes_all_ranks_save_and_raise_keyboard_interrupt(runs, mode):
     runs.run(*mode, "--faults", "3:1:SIGINT", code=-signal.SIGINT)
@@ -92,6 +94,7 @@ def test_ctrl_c_on_one_rank_makes_all_ranks_save_and_raise_keyboard_interrupt(ru
     runs.assert_trained(saved)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("difference", ["keys", "values", "local"])
 def test_optimizer_state_that_differs_between_ranks_returns_to_the_rank_that_saved_it(runs, difference):
     for steps in ("3", "6"):
@@ -111,6 +114,7 @@ def test_optimizer_state_that_differs_between_ranks_returns_to_the_rank_that_sav
     assert "state of another rank" in runs.logs()
 
 
+@pytest.mark.release
 def test_a_restart_with_fewer_ranks_reports_the_snapshot_that_it_cannot_use(runs, make_keeper):
     keepers = [make_keeper()] * 2
     runs.wait(runs.start("--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
@@ -135,6 +139,7 @@ def losses(runs, rank):
     return [event["loss"] for event in runs.events("step") if event["rank"] == rank]
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
 def test_losses_match_plain_pytorch_when_resuming_across_tp_fsdp_hsdp_and_unsharded_layouts(runs):
     require_fsdp2()
@@ -154,6 +159,7 @@ def test_each_pipeline_stage_restores_its_own_weights_and_a_different_world_size
     runs.run("--layout=stages", ranks=1, code=2)
 
 
+@pytest.mark.release
 def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_back(runs):
     runs.run("--fsdp", "--steps", "4")
     with lighthouse(*PATIENT) as address:
@@ -169,6 +175,7 @@ def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_own_state(runs, make_keeper):
     keepers = [[make_keeper()] * 2 for _ in range(3)]
     options = {"check_state_every": 4, "snapshot_every": 1, "checkpoint_every": 5}
@@ -184,6 +191,7 @@ def test_after_all_replicas_crash_the_one_that_had_diverged_does_not_resume_its_
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 def test_the_error_about_different_final_weights_names_the_replica_that_had_diverged(runs):
     with lighthouse(*PATIENT) as address:
         job, ranks = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 3}, []
@@ -195,6 +203,7 @@ def test_the_error_about_different_final_weights_names_the_replica_that_had_dive
     assert "Replica 1 had diverged from the majority" in runs.logs()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("words", [[], ["--fsdp", "--corrupt-ranks=1"]], ids=["all ranks", "one shard"])
 def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume_them(
     runs, make_keeper, words
@@ -213,6 +222,7 @@ def test_a_replica_whose_final_weights_are_outvoted_is_named_and_does_not_resume
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
     with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
@@ -236,6 +246,7 @@ def test_a_hung_job_writes_its_newest_snapshot_as_a_checkpoint_when_the_lighthou
     runs.assert_trained(4)
 
 
+@pytest.mark.release
 def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_checkpoint(runs, make_keeper):
     first, second = make_keeper(), make_keeper()
     runs.wait(
@@ -256,6 +267,7 @@ def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_
     assert model_and_optimizer_bytes(runs.checkpoints.read(runs.checkpoints.steps()[0])[0]) == size
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "min_resume_step", "max_resume_step"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"]
 )
@@ -273,6 +285,7 @@ def test_without_mirrors_after_losing_a_node_a_replicated_model_resumes_from_a_s
     runs.assert_trained(12)
 
 
+@pytest.mark.release
 def test_an_fsdp_job_resumes_from_snapshots_after_its_two_nodes_swap_ranks(runs, make_keeper):
     keepers = [make_keeper(), make_keeper()]
     runs.wait(runs.start("--fsdp", "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
@@ -335,11 +348,13 @@ manager.shutdown()
 """
 
 
+@pytest.mark.release
 def test_procguard_run_does_not_restart_a_replica_that_called_request_stop(job):
     output = job.launch(DRAINED, "--replicas=2", "--standalone", name="node").finish()
     assert "is not restarted" in output and "No failures" in output and "is back" not in output
 
 
+@pytest.mark.release
 def test_procguard_run_resumes_from_a_snapshot_after_a_kill_and_saves_a_checkpoint_on_sigterm(runs):
     """The workers are hung when SIGTERM arrives, so their newest snapshot is written as the checkpoint."""
     launcher = launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang")
@@ -350,6 +365,7 @@ def test_procguard_run_resumes_from_a_snapshot_after_a_kill_and_saves_a_checkpoi
     runs.assert_trained(7)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("receiver", ["worker", "launcher"])
 def test_sigusr1_to_a_worker_or_procguard_run_saves_a_checkpoint_and_exits_143_without_a_restart(
     runs, receiver

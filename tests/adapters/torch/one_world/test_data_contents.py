@@ -133,7 +133,6 @@ def test_another_split_is_noticed_but_not_augmentation_or_a_hook(front_end, stop
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @STOPS
 @FRONT_ENDS
 def test_another_split_is_noticed_in_a_loader_with_workers(front_end, stop_at, comparisons):

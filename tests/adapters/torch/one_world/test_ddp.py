@@ -17,7 +17,7 @@ def server():
         yield server
 
 
-@pytest.mark.sample(1, per="feature")
+@pytest.mark.subset
 @pytest.mark.parametrize("feature", ["static_graph", "powersgd", "zero", "pruned", "local_sgd"])
 @pytest.mark.parametrize("front_end", ["checkpointer", "lightning"])
 def test_stops_change_nothing(front_end, feature, job, server):

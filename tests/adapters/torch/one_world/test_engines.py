@@ -21,8 +21,7 @@ def assert_resumes(world):
     assert world.result("saved", faults=FAULTS, CHECKPOINTS="run") == world.result("plain")
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.subset("zero1 bf16", "zero3")
 @pytest.mark.parametrize(
     "features",
     [
@@ -35,13 +34,13 @@ def test_deepspeed_resumes(features, job, server):
     assert_resumes(World(job, server, "engine", features))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("fsdp1")
 @pytest.mark.parametrize("features", ["fsdp1", "fsdp1 original"])
 def test_fsdp1_resumes(features, job, server):
     assert_resumes(World(job, server, "engine", features))
 
 
-@pytest.mark.chaos
+@pytest.mark.subset("zero2")
 @pytest.mark.parametrize("features", ["zero2", "zero3"])
 def test_an_observed_trainer_resumes(features, job, server):
     world = World(job, server, "transformers", features)
@@ -49,7 +48,7 @@ def test_an_observed_trainer_resumes(features, job, server):
     assert "cannot be restored" not in world.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("features", "ranks", "error"),
     [

@@ -9,10 +9,10 @@ pytest.importorskip("torch")
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.adapters.torch.one_world.worlds import VARIABLES, World, serving, with_deepspeed
 
-pytestmark = [pytest.mark.integration, pytest.mark.sample(1)]
+pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("engine", ["fsdp2", pytest.param("deepspeed", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("engine", ["fsdp2", pytest.param("deepspeed", marks=pytest.mark.release)])
 def test_stops_within_and_between_epochs_change_nothing(engine, job):
     if engine == "fsdp2":
         require_fsdp2()

@@ -57,7 +57,6 @@ def alarms(caplog):
     return [each for each in warnings if not each.startswith(("Resum", "The job in")) or ", but" in each]
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(kind, tmp_path, caplog):
     assert finish(kind, tmp_path) == plain_result(kind)
@@ -65,7 +64,6 @@ def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(ki
     assert not alarms(caplog)
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, caplog):
     places, resumed_steps, result = set(), [], None
@@ -124,7 +122,6 @@ def test_a_job_that_resumes_after_its_last_epoch_reads_the_same_batches_afterwar
     assert not alarms(caplog)
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("kind", KINDS)
 def test_running_a_finished_job_again_changes_neither_its_result_nor_its_next_pass(kind, tmp_path, caplog):
     def run(loop, epochs):
@@ -356,8 +353,8 @@ print("trained", saver.step)
 """
 
 
+@pytest.mark.subset("before")
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["before", "after"])
 def test_a_preemption_around_an_early_stop_does_not_undo_it(job, place):
     def launch():

@@ -13,7 +13,7 @@ from tests.harness.ports import reserve_ports
 from tests.harness.waiting import LONG_DEADLINE_S
 
 pytest.importorskip("transformers")
-pytestmark = [pytest.mark.integration, pytest.mark.chaos]
+pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 
 def test_two_nodes_survive_a_kill_and_end_like_torchrun(job):

@@ -19,7 +19,18 @@ def server():
         yield server
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset(
+    "old-package",
+    "gan",
+    "swa",
+    "fsdp2",
+    "workers persistent",
+    "reload",
+    "sampler",
+    "stream",
+    "stateful",
+    "combined",
+)
 @pytest.mark.parametrize(
     "features",
     [
@@ -34,7 +45,7 @@ def test_faults_change_nothing(features, job, server):
     assert "script has changed" not in world.output
 
 
-@pytest.mark.chaos
+@pytest.mark.subset("")
 @pytest.mark.parametrize("features", ["", "fsdp2"])
 def test_another_number_of_ranks_continues_and_a_finished_job_can_be_extended(features, job, server):
     world = World(job, server, "lightning", features)
@@ -45,7 +56,7 @@ def test_another_number_of_ranks_continues_and_a_finished_job_can_be_extended(fe
     assert world.result("job", 1, OBSERVE="run", EPOCHS=4)[0]["steps"] == result[0]["steps"] + 11
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     world = World(job, server, "lightning", "replaces")
     assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:15") == [143, 143]
@@ -53,8 +64,7 @@ def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     assert "cannot be restored: module.network.middle.1, trainer.optimizers.0." in world.output
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.subset("layers")
 @pytest.mark.parametrize("features", ["layers", "layers flat", "layers recomputed"])
 def test_the_fsdp_strategy_resumes_exactly(features, job, server):
     world = World(job, server, "lightning", f"fsdp1 {features}")

@@ -18,7 +18,7 @@ LIBRARIES = Path(sys.prefix, "quantization")
 @pytest.fixture(scope="module")
 def server():
     if not LIBRARIES.exists():
-        pytest.skip("bitsandbytes and torchao are missing; make test-integrations runs their pip install")
+        pytest.skip("bitsandbytes and torchao are missing; make test-all runs their pip install")
     # torchao compiles its optimizers, which takes minutes on a CPU.
     variables = {"PYTHONPATH": f"{REPOSITORY}{os.pathsep}{LIBRARIES}", "TORCHDYNAMO_DISABLE": "1"}
     modules = "bitsandbytes", "torchao.prototype.quantized_training", "procguard.adapters.torch"

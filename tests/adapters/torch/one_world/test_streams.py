@@ -249,7 +249,7 @@ LOADERS = {
 }
 
 
-@pytest.mark.sample(4)
+@pytest.mark.subset
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
     "stream",
@@ -275,8 +275,8 @@ def test_a_stream_continues_exactly_whether_or_not_its_state_is_complete(tmp_pat
     check(lambda: DataLoader(stream(), BATCH_SIZE, **LOADERS[loader]), tmp_path, is_exact=is_exact)
 
 
+@pytest.mark.subset
 @pytest.mark.integration
-@pytest.mark.sample(1, per="shuffles")
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize("dispatches", [False, True])
 @pytest.mark.parametrize("shuffles", [False, True])
@@ -291,9 +291,8 @@ def test_a_hugging_face_stream_continues_exactly(tmp_path, shuffles, dispatches,
     check(create_loader, tmp_path, is_exact=not shuffles)
 
 
+@pytest.mark.subset("exact")
 @pytest.mark.integration
-@pytest.mark.sample(1)
-@pytest.mark.rotating
 @pytest.mark.parametrize("features", ["exact", "exact workers", "inexact"])
 def test_three_ranks_continue_a_stream_that_rank_0_reads_for_all(job, features):
     with serving("accelerate", __name__) as server:

@@ -18,7 +18,7 @@ def server():
         yield server
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("edits workers persistent", "stream", "best native", "twice", "epochs")
 @pytest.mark.parametrize(
     "features",
     [
@@ -33,7 +33,7 @@ def test_faults_change_nothing(features, job, server):
     assert "script has changed" not in world.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_other_numbers_of_ranks_resume_exactly(ranks, job, server):
     world = World(job, server, "transformers", "")
@@ -55,7 +55,7 @@ def test_a_resume_loads_one_trained_batch_and_names_what_it_cannot_restore(job, 
     assert (extended["steps"], extended["average"][2]) == (12, [0, 6])
 
 
-@pytest.mark.chaos
+@pytest.mark.subset("2-1-33")
 @pytest.mark.parametrize(("before", "after", "steps"), [(2, 1, 33), (1, 2, 18)])
 def test_another_number_of_ranks_continues_at_the_same_share_of_training(before, after, steps, job, server):
     world = World(job, server, "transformers", "")
@@ -65,7 +65,7 @@ def test_another_number_of_ranks_continues_at_the_same_share_of_training(before,
     assert "before the resume, and now has" in world.output and "script has changed" not in world.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server):
     world = World(job, server, "transformers", "")
     assert world.attempt("job", OBSERVE="run", FAULTS="SIGTERM:8") == [143, 143]
@@ -73,8 +73,7 @@ def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server
     assert (result["steps"], result["average"][1:]) == (18, [18, [0, 6, 12]])
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.subset("fsdp1", "fsdp2 best")
 @pytest.mark.parametrize("features", ["fsdp1", "fsdp1 flat", "fsdp2", "fsdp2 best"])
 def test_the_fsdp_options_resume_exactly(features, job, server):
     if "fsdp2" in features:

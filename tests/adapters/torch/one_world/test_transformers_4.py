@@ -16,7 +16,7 @@ def server():
         yield server
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("best native")
 @pytest.mark.parametrize("features", ["edits", "epochs", "stream workers", "best native", "twice", "fsdp1"])
 def test_faults_change_nothing(features, job, server):
     world = World(job, server, "transformers", features)
@@ -25,7 +25,7 @@ def test_faults_change_nothing(features, job, server):
     assert "cannot be restored" not in world.output and "script has changed" not in world.output
 
 
-@pytest.mark.chaos
+@pytest.mark.release
 def test_a_finished_job_stays_as_it_is_and_can_be_extended_with_other_ranks(job, server):
     world = World(job, server, "transformers", "")
     result = world.result("job", OBSERVE="run", EPOCHS=1)

@@ -23,13 +23,13 @@ VARIABLES = {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "PYTHONPATH": str(
 
 def with_deepspeed():
     if not (ENGINES / "deepspeed").exists():
-        pytest.skip("DeepSpeed is missing; make test-integrations runs its pip install")
+        pytest.skip("DeepSpeed is missing; make test-all runs its pip install")
     return VARIABLES | {"PYTHONPATH": os.pathsep.join(map(str, (REPOSITORY, ENGINES)))}
 
 
 def with_transformers_4():
     if not (TRANSFORMERS_4 / "transformers").exists():
-        pytest.skip("Transformers 4 is missing; make test-integrations runs its pip install")
+        pytest.skip("Transformers 4 is missing; make test-all runs its pip install")
     return VARIABLES | {"PYTHONPATH": os.pathsep.join(map(str, (REPOSITORY, TRANSFORMERS_4)))}
 
 

@@ -19,8 +19,6 @@ from tests.adapters.torch.bucket_programs import Shuffled  # noqa: E402
 from tests.adapters.torch.jobs import ForkedReplicas  # noqa: E402
 from tests.harness.forkserver import ForkServer  # noqa: E402
 
-pytestmark = pytest.mark.sample(1)
-
 
 @pytest.fixture(scope="module")
 def forkserver():
@@ -43,6 +41,7 @@ def test_a_step_is_retried_if_one_rank_raises_an_error_in_the_middle_of_the_back
         assert not result["faults_left"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "order"),
     [("fsdp", [*range(8)]), ("fsdp", [7, 6, 5, 4, 0, 1, 2, 3]), ("plain", [*range(8)][::-1])],

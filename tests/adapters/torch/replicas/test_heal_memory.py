@@ -19,7 +19,7 @@ def test_the_first_fetch_is_freed_before_the_second_begins(job):
     assert len(held) >= 2 and not any(held), held
 
 
-@pytest.mark.sample(2)
+@pytest.mark.subset("plain-1-True-changed later-True")
 @pytest.mark.parametrize(
     ("mode", "ranks", "asynchronous", "base", "is_short_of_memory"),
     [

@@ -208,7 +208,6 @@ def test_the_loader_length_accounts_for_accumulation_global_batch_size_and_repli
     assert len(run.loader) == 3
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("loop", ["range", "set_epoch", "while", "own counter"])
 @pytest.mark.parametrize("scheduler_after_prepare", [False, True], ids=["scheduler first", "scheduler last"])
 @pytest.mark.slow
@@ -424,7 +423,6 @@ def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(
     assert 1 <= len(searches) <= max_searches
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("stop_after", [3, 4, None], ids=["boundary", "within", "finished"])
 @pytest.mark.parametrize("loop", ["epochs", "range"])
 @pytest.mark.slow

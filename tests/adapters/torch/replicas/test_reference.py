@@ -45,7 +45,7 @@ def in_order(steps):
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.subset
 @pytest.mark.parametrize(tuple(PARAMETER_GRID), [*product(*PARAMETER_GRID.values()), *EXTRA_CASES])
 def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
@@ -78,7 +78,7 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     assert all(each["weights"] == results[0]["weights"] and not each["diverged"] for each in results)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("fsdp-2-3-True-False")
 @pytest.mark.parametrize(
     ("mode", "ranks", "micro_batches_per_step", "per_token_loss", "asynchronous"),
     [
@@ -118,8 +118,7 @@ def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_a
         assert_weights(result["weights"], expected)
 
 
-@pytest.mark.rotating
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("mode", "ranks"),
@@ -158,7 +157,7 @@ def commits_of(result):
     return [attempt["committed"] for attempt in result["attempts"]]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.subset("plain-2")
 @pytest.mark.parametrize(
     ("mode", "ranks"),
     [
@@ -219,7 +218,7 @@ def test_skip_bad_batches_skips_a_batch_that_always_gives_nan_gradients(job):
     assert job.run("bad_sample", skips=True) == [[*range(8), *range(12, 24)]]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.release
 @pytest.mark.parametrize("with_loader", [True, False])
 def test_a_job_resumed_from_a_sharded_checkpoint_matches_one_process(job, with_loader):
     require_fsdp2()

@@ -119,8 +119,8 @@ def run_replicas(job, ranks, **options):
     ("ranks", "options"),
     [
         (2, {"mode": "ddp"}),
-        pytest.param(2, {"mode": "fsdp"}, marks=pytest.mark.chaos),
-        pytest.param(1, {"use_async_quorum": True, "init_sync": False}, marks=pytest.mark.chaos),
+        pytest.param(2, {"mode": "fsdp"}, marks=pytest.mark.release),
+        pytest.param(1, {"use_async_quorum": True, "init_sync": False}, marks=pytest.mark.release),
     ],
 )
 def test_no_replica_applies_another_ones_huge_error(job, ranks, options):

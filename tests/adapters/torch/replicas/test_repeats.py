@@ -15,8 +15,6 @@ from procguard.snapshots.directory import CheckpointDirectory  # noqa: E402
 from tests.adapters.torch.repeat_programs import ODD_SAMPLE, ODD_STEP, STEPS, reference  # noqa: E402
 from tests.harness.waiting import until  # noqa: E402
 
-pytestmark = pytest.mark.sample(4)
-
 slow = pytest.mark.slow
 BLAME = "computed wrong gradients"
 
@@ -38,6 +36,7 @@ def assert_state(results, expected):
         assert result["state"] == pytest.approx(expected, rel=1e-9, abs=1e-12)
 
 
+@pytest.mark.subset("2-1-plain")
 @pytest.mark.parametrize(
     ("replicas", "ranks", "mode"),
     [
@@ -55,6 +54,7 @@ def test_a_large_error_is_blamed_on_its_replica_and_never_applied(job, replicas,
     assert results[0]["repeats"] == {"8": 1 if replicas > 1 else 2}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("ranks", "mode"), [(1, "plain"), pytest.param(2, "fsdp", marks=slow)])
 def test_an_error_whose_norm_overflows_is_blamed_on_its_replica_and_never_applied(job, ranks, mode):
     options = {"check_outliers": None, "checkpoint_dir": "checkpoints", "factor": 1e200}
@@ -63,6 +63,7 @@ def test_an_error_whose_norm_overflows_is_blamed_on_its_replica_and_never_applie
     assert [log.count(f"{BLAME} in step 8") for log in logs] == [0, 1]
 
 
+@pytest.mark.subset("1-1-0-None")
 @slow
 @pytest.mark.parametrize(
     ("replicas", "ranks", "workers", "audit_every"), [(1, 1, 0, None), (2, 1, 1, 5), (2, 2, 0, 3)]
@@ -81,6 +82,7 @@ def test_repeats_do_not_change_a_healthy_job_with_dropout_augmentation_and_batch
     assert f" {ODD_SAMPLE}" in warning and BLAME not in "".join(logs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("repairs", "ranks", "mode"),
     [
@@ -103,6 +105,7 @@ def test_a_replica_that_is_always_wrong_is_quarantined(job):
     assert results[0]["replicas"][7:9] == [2, 1]
 
 
+@pytest.mark.release
 @slow
 def test_a_replica_that_is_always_wrong_exits_if_it_cannot_be_quarantined(job):
     options = {"faults": [8], "is_stuck": True}

@@ -14,9 +14,9 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from tests.adapters.torch import scripts  # noqa: E402
 from tests.harness.waiting import until  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(8)]
+pytestmark = pytest.mark.slow
 
-chaos = pytest.mark.chaos
+release = pytest.mark.release
 
 
 def with_kill(job, script, ranks=1, **options):
@@ -46,6 +46,7 @@ def assert_matches(job, script, ranks=1, **options):
     return results
 
 
+@pytest.mark.subset("ddp-2-options2")
 @pytest.mark.parametrize(
     ("mode", "ranks", "options"),
     [
@@ -53,7 +54,7 @@ def assert_matches(job, script, ranks=1, **options):
         ("plain", 1, {"loop": "range", "dies_at": 12}),
         ("ddp", 2, {"checkpoint_dir": "checkpoints"}),
         ("fsdp", 2, {"loop": "range"}),
-        pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=chaos),
+        pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=release),
     ],
 )
 def test_training_with_a_scheduler_grad_scaler_and_swa_matches_plain_pytorch_after_a_kill(
@@ -68,12 +69,13 @@ def test_a_script_that_adds_a_scheduler_and_param_group_late_matches_plain_pytor
     assert_matches(job, "language_model")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "ranks", "options"),
     [
         ("plain", 1, {}),
         ("fsdp", 2, {"checkpoint_dir": "checkpoints"}),
-        pytest.param("plain", 2, {}, marks=chaos),
+        pytest.param("plain", 2, {}, marks=release),
     ],
 )
 def test_a_gan_matches_plain_pytorch_after_a_kill_between_the_critic_and_generator_updates(
@@ -82,6 +84,7 @@ def test_a_gan_matches_plain_pytorch_after_a_kill_between_the_critic_and_generat
     assert_matches(job, "gan", ranks, mode=mode, **options)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("mode", "ranks"), [("plain", 1), ("fsdp", 2)])
 def test_peers_keep_training_during_a_joining_replicas_setup_and_first_forward_pass(job, mode, ranks):
     results = job.run("scripts.slow_joiner", 2, ranks, mode=mode)
@@ -112,6 +115,7 @@ def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
         assert "'head.weight'" in result["error"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "reported"),
     [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", None)],
@@ -141,6 +145,7 @@ def test_each_replica_warns_once_if_seeding_gives_all_replicas_identical_batches
     assert job.logs().count("identical batches") == 2 * warnings
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("widths", [[3, 3], [3, 4]])
 def test_two_models_trained_in_alternating_steps_do_not_mix_their_gradients_after_a_kill(job, widths):
     """The models have opposite targets, and each must converge to its own target on both replicas."""
@@ -160,6 +165,7 @@ def test_a_gan_that_schedules_updates_with_builtin_enumerate_warns_and_then_rais
     assert "loader.enumerate()" in result["rejected"] and "enumerate(loader) begins again" in job.logs()
 
 
+@pytest.mark.subset("True-0-2-options0")
 @pytest.mark.parametrize(
     ("averages_metric", "stopping_replica", "ranks", "options"),
     [

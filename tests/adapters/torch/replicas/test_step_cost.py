@@ -37,7 +37,7 @@ def test_one_process_has_no_bucket_no_collective_and_no_call_per_tensor(counts, 
     assert few["calls"] <= CALLS_MAX[1]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.subset("False")
 @pytest.mark.slow
 @pytest.mark.parametrize("has_unused", [False, True])
 def test_the_calls_and_collectives_of_two_replicas_grow_only_with_the_buckets(counts, has_unused):
@@ -52,7 +52,7 @@ def test_the_calls_and_collectives_of_two_replicas_grow_only_with_the_buckets(co
     assert many["calls"] == few["calls"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.subset("3-1-True")
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(("replicas", "ranks"), [(1, 1), (3, 1), (2, 2)])
 def test_weights_match_one_process_if_the_order_and_use_of_layers_change(job, replicas, ranks, set_to_none):

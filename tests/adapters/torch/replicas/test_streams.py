@@ -32,8 +32,6 @@ from tests.harness.waiting import (  # noqa: E402
     until,
 )
 
-pytestmark = pytest.mark.sample(1)
-
 
 class Numbers(IterableDataset):
     """Yields (epoch, shard, position). Like many datasets, it resets its state when it ends."""
@@ -117,7 +115,7 @@ def in_new_interpreter(test):
             test(*args, **kwargs)
             return
         name = os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)")
-        command = [sys.executable, "-m", "pytest", "-q", "-pno:cacheprovider", name]
+        command = [sys.executable, "-m", "pytest", "-q", "--tier=all", "-pno:cacheprovider", name]
         environ = os.environ | {"IS_NEW_INTERPRETER": "1"}
         subprocess.run(command, cwd=REPOSITORY, env=environ, check=True, timeout=300)
 
@@ -135,7 +133,7 @@ def job_of(dataset, batch_size=2, workers=0, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.release)])
 def test_each_sample_is_committed_once_per_epoch_under_random_failures(schedules):
     """Covers kills, restarts, idle replicas, failed collectives, and steps that only some replicas commit."""
     for seed in range(schedules):
@@ -193,6 +191,7 @@ def test_a_pause_for_slow_work_ends_if_the_work_hangs(monkeypatch, is_paused):
         assert until(lambda: not is_paused())
 
 
+@pytest.mark.release
 @in_new_interpreter
 @pytest.mark.slow
 def test_the_shuffled_order_does_not_depend_on_the_number_of_loader_workers_or_replicas():
@@ -223,6 +222,7 @@ def test_a_stream_resumes_from_the_saved_loader_state_and_rejects_missing_or_mis
         job_of(Numbers([9] * 3)).replica(0).loader.load_state_dict(saved)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 @in_new_interpreter

@@ -14,7 +14,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from tests.harness.job import TORCHRUN
 from tests.harness.ports import master_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.sample(1)]
+pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("script.py")
 
 
@@ -36,6 +36,7 @@ def launch(job, *arguments):
     return first
 
 
+@pytest.mark.subset("3")
 @pytest.mark.parametrize("step", [3, 20])
 def test_a_transient_nan_ends_with_the_weights_of_a_fault_free_run(job, step):
     output = launch(job, "once", step)
@@ -47,6 +48,7 @@ def test_a_transient_nan_ends_with_the_weights_of_a_fault_free_run(job, step):
     assert "1 failure" in output.splitlines()[-1] and "NaN" not in output.splitlines()[-1]
 
 
+@pytest.mark.release
 def test_a_nan_that_returns_is_named_with_the_last_finite_checkpoint(job):
     last_line = launch(job, "always", 10).splitlines()[-1]
     assert "Finished at step 20" in last_line and "1 failure" in last_line

@@ -1,7 +1,7 @@
 """The recommended command, with default settings and three ranks, ends with torchrun's result after a fault.
 
 Each script combines loader workers, augmentation, dropout, accumulation, a loss scale, an epoch hook and an
-evaluation. Every commit runs all of these, so do not mark them ``sample`` or ``chaos``.
+evaluation. Every commit runs all of these, so do not mark them ``release``.
 """
 
 from __future__ import annotations

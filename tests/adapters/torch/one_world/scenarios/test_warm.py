@@ -10,10 +10,11 @@ from tests.adapters.torch.one_world.scenarios import test_scenarios as scenarios
 from tests.adapters.torch.one_world.scenarios.common import launcher_events
 
 # On a busy machine, the standby yields to the other tests for minutes.
-pytestmark = [pytest.mark.integration, pytest.mark.chaos, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.alone]
 under_torchrun = scenarios.under_torchrun
 
 
+@pytest.mark.subset("checkpointer", "transformers")
 @pytest.mark.parametrize("front_end", ["checkpointer", "lightning", "transformers"])
 def test_a_warm_restart_changes_nothing(front_end, job, under_torchrun):
     options = *scenarios.ONE_NODE, *scenarios.options_of(front_end), "--log-dir=logs"
