@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Collection
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
@@ -14,6 +15,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from multiprocessing.reduction import ForkingPickler
+from multiprocessing.util import Finalize
 from typing import Any
 
 import torch
@@ -24,6 +26,8 @@ from procguard.adapters.torch.replicas.data.shards import Block, Shards, ShardSt
 from procguard.adapters.torch.replicas.data.stream_plan import Cursor
 
 PARENT_POLL_S = 1.0
+EXIT_PRIORITY = 20
+"""Higher than that with which ``multiprocessing`` closes the executor's queues."""
 Key = tuple[int, int]
 """``(epoch, index into that epoch's shard order)``."""
 
@@ -113,11 +117,27 @@ class _WorkerProcess:
         daemonic.Process = create
         self._started = started
         self.executor = ProcessPoolExecutor(1, daemonic, _start_worker, arguments)
+        self._at_exit = Finalize(None, _stop_at_exit, (weakref.ref(self),), exitpriority=EXIT_PRIORITY)
+
+    def kill_and_wait(self) -> None:
+        for process in self._started:
+            process.kill()
+        self.executor.shutdown()
 
     def kill(self) -> None:
+        self._at_exit.cancel()
         self.executor.shutdown(wait=False)
         for process in self._started:
             process.kill()
+
+
+def _stop_at_exit(reference: weakref.ref[_WorkerProcess]) -> None:
+    """Stop a worker before a ``multiprocessing`` trainer terminates its daemons.
+
+    The executor would otherwise close a pipe while Python's exit writes to it, which makes the exit code 1.
+    """
+    if (worker := reference()) is not None:
+        worker.kill_and_wait()
 
 
 @dataclass
