@@ -21,7 +21,6 @@ MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
 """Stands for no limit where torchrun's interfaces need a number."""
 SHUTDOWN_TIMEOUT_S = 30.0
-COMMAND_SHOWN_MAX = 200
 
 
 @dataclass
@@ -191,9 +190,9 @@ def describe_launch(
 ) -> str:
     """Return the text that must be equal on all nodes of a job. Error messages show it.
 
-    The script and its arguments are part of it only if nothing else names the job, because a job with an ID
-    or an address may pass different arguments on each node. The address's host is left out, because nodes
-    may know it by different names.
+    The command counts only if nothing else names the job, because a job with an ID or an address may pass
+    different arguments on each node. Only its digest appears, because an argument may be a secret. The
+    address's host is left out, because nodes may know it by different names.
     """
     parts = [options]
     parts += [f"port {fixed_address.port}"] if fixed_address else []
@@ -202,7 +201,7 @@ def describe_launch(
     if fixed_address and directory and not job_id:
         parts.append(f"--checkpoint-dir {directory!r}")
     if not (fixed_address or job_id):
-        parts.append(f"command {' '.join(command)[:COMMAND_SHOWN_MAX]!r} #{digest(command)[:8]}")
+        parts.append(f"command #{digest(command)[:8]}")
     return clipped(", ".join(parts))
 
 

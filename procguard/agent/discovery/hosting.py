@@ -18,6 +18,7 @@ A job starts in one of two ways:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
@@ -59,6 +60,11 @@ DEPENDS_ON_NODE_0 = (
     "The job depends on this node, which hosts the lighthouse, unless all nodes share a checkpoint directory "
     "(--checkpoint-dir, or checkpoint_dir in the script)"
 )
+
+
+def without_command(launch: str) -> str:
+    """Return a launch's description in today's form. Up to c66d7425, it also quoted the command."""
+    return re.sub(r""", command (['"]).*\1 #""", ", command #", launch)
 
 
 class Settings(NamedTuple):
@@ -222,6 +228,17 @@ class Hosting:
         waited_s = now - max(self._seen_at, self._owner_met_at)
         return is_confirmed or (not self.is_serving and waited_s > LAPSED_S + NEWCOMER_DELAY_S)
 
+    @property
+    def launch(self) -> str:
+        """The description that all launchers of the job share."""
+        return self._settings.launch
+
+    def _adopt_description(self, record: LeaseRecord) -> None:
+        """Keep the description of a running job that an earlier release began, whose launchers compare it."""
+        is_running = not record.is_released and record.outcome is None
+        if is_running and not self.job and without_command(record.launch) == self.launch:
+            self._settings = self._settings._replace(launch=record.launch)
+
     def _is_ours(self, record: LeaseRecord) -> bool:
         return record.launch == self._settings.launch and self.job in ("", record.job)
 
@@ -302,6 +319,7 @@ class Hosting:
             # No file was readable, as when all were pruned during a slow read. That is not another job.
             is_newer, written = record.number > before.number, None
             record = replace(before, number=record.number, is_released=False) if is_newer else before
+        self._adopt_description(record)
         self._record, self._is_shared = record, self._is_shared or record.is_shared
         self._has_seen_running |= self._is_ours(record) and not record.is_released and record.outcome is None
         has_advanced = before is not None and (before.number, before.holder) != (record.number, record.holder)
@@ -448,7 +466,8 @@ class Hosting:
     def _describe(self, problem: str, launch: str) -> str:
         fix = "--checkpoint-dir" if self._settings.fixed_address is None else "--master-port"
         return (
-            f"{problem} ({launch or 'a separate lighthouse'}), but this node has {self._settings.launch}. "
+            f"{problem} ({without_command(launch) or 'a separate lighthouse'}), "
+            f"but this node has {without_command(self.launch)}. "
             f"Use the same command on all nodes of a job, and another {fix} for each job."
         )
 

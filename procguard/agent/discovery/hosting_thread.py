@@ -25,7 +25,7 @@ from procguard.admin.query import Observer
 from procguard.admin.stop_requests import request_file
 from procguard.agent.discovery import hosting
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
-from procguard.agent.discovery.hosting import Hosting, Settings
+from procguard.agent.discovery.hosting import Hosting, Settings, without_command
 from procguard.agent.plan import digest
 from procguard.agent.status.stop_listener import StopListener, log_stop_request, terminate_launcher
 from procguard.client.lease_key import LeaseKey
@@ -176,7 +176,7 @@ class HostingThread:
             pause(POLL_S)
         if not self._settings.is_alone:
             self._stack.enter_context(
-                set_variable(JOB_KEY_VARIABLE, digest([self._settings.launch, self.state.job]))
+                set_variable(JOB_KEY_VARIABLE, digest([self.state.launch, self.state.job]))
             )
         address = self._addresses[-1]
         if self.node_count:
@@ -347,7 +347,7 @@ class HostingThread:
             else:
                 public = self._key.public_for(record, name=digest([record.launch, record.job]))
                 newest = append_lease(directory, replace(record, key=public))
-            if newest is not None and newest.launch == self._settings.launch:
+            if newest is not None and without_command(newest.launch) == self._settings.launch:
                 self._key.follow(directory, newest)
         except (OSError, ValueError, UsageError) as error:
             text = getattr(error, "strerror", "") or str(error)
@@ -376,7 +376,7 @@ class HostingThread:
         try:
             settings = self._settings
             self.lighthouse = EmbeddedLighthouse(
-                self._ports, settings.token, settings.launch, after_epoch, self.keys
+                self._ports, settings.token, self.state.launch, after_epoch, self.keys
             )
         except ProcGuardError as error:
             self.lighthouse = None

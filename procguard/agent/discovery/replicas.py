@@ -15,7 +15,7 @@ from procguard.agent.discovery.embedded_lighthouse import (
     bind_address,
     warn_off,
 )
-from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
+from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings, without_command
 from procguard.agent.discovery.hosting_thread import HostingThread
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.lease_key import single_node_key
@@ -56,7 +56,7 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
             record = read_lease(directory)
         except OSError:
             return None  # reported when this node tries to join
-        if record is None or record.launch != launch or not has_finished(record.outcome):
+        if record is None or without_command(record.launch) != launch or not has_finished(record.outcome):
             return None
         if record.number != number:
             number, renewed_at = record.number, time.monotonic()

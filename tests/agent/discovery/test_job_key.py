@@ -231,3 +231,16 @@ def test_a_running_job_of_the_last_release_stays_open_through_a_takeover(job, tm
     assert not read_lease(tmp_path / "shared").key
     finish(tmp_path, [new, replacement])
     assert_exact(tmp_path, 0.5)
+
+
+def test_no_argument_reaches_the_directory_or_a_client_without_the_key(job, tmp_path):
+    for name in "ab":
+        job.launch(WORKER, *options(replicas=0), arguments=("--hub_token", "hf_secret"), NODE=name)
+    job.until(lambda: len(job.lines("rounds")) == 2)
+    address = read_lease(tmp_path / "shared").address
+    status = procguard("status", "--json", f"--lighthouse={address}")
+    assert status.returncode == 0 and "hf_secret" not in status.stdout
+    job.kill()
+    assert not any(
+        b"hf_secret" in path.read_bytes() for path in tmp_path.glob("shared/**/*") if path.is_file()
+    )
