@@ -50,7 +50,7 @@ from procguard.guard.systemd import ServiceManager
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import StopReason
 from procguard.process.manager import ProcessManager
-from procguard.process.stop_signals import Terminal, stop_signals
+from procguard.process.stop_signals import Terminal, stop_signals, surviving
 from procguard.system.files import is_disk_full
 from procguard.system.logs import log_file, log_output
 from procguard.system.open_files import raise_limit
@@ -283,6 +283,7 @@ class ProcGuard:
         with contextlib.ExitStack() as at_exit:
             # Keep the signal handlers during close(), so that a second signal can force-kill the workers
             at_exit.enter_context(stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,)))
+            at_exit.enter_context(surviving(signal.SIGUSR2))  # log rotation sends it to supervisors
             at_exit.callback(self.close)
             self._get_config()
             self.setup_logging()

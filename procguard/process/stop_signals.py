@@ -63,6 +63,17 @@ def stop_signals(
         dispatcher.join()
 
 
+@contextlib.contextmanager
+def surviving(number: int) -> Iterator[None]:
+    """Within this context, ignore a signal that has no handler. Children keep its default action."""
+    is_main = threading.current_thread() is threading.main_thread()
+    with contextlib.ExitStack() as stack:
+        if is_main and signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, lambda number, frame: None)
+            stack.callback(signal.signal, number, signal.SIG_DFL)
+        yield
+
+
 def treat_preemption_as_sigterm() -> None:
     """Raise SIGTERM on the first preemption signal. A repeated one must not shorten the grace period."""
     _preemptions.clear()

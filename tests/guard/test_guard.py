@@ -705,11 +705,12 @@ def _next_message(systemd: socket.socket) -> bytes:
     pytest.fail("the guard sent only watchdog pings")
 
 
-def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
+def test_neither_sighup_under_nohup_nor_sigusr2_stops_the_guard(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["nohup"])
         pids = guard.until_running("a")
         guard.signal(signal.SIGHUP)
+        guard.signal(signal.SIGUSR2)
         assert guard.until_running("a") == pids
         assert guard.stop() == 0
         assert "received SIGTERM" in guard.printed
