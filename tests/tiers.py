@@ -17,7 +17,7 @@ DEFAULT_TIERS = ("core", "ci")
 
 PACKAGES = (
     *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
-    *("jsonargparse", "peft", "sentence_transformers", "trl"),
+    *("jsonargparse", "optuna", "peft", "sentence_transformers", "trl"),
     "obstore",
 )
 MISSING_PACKAGE = re.compile(r"could not import|pip install")

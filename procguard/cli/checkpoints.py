@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 from uuid import uuid4
 
 import click
@@ -21,6 +21,7 @@ from procguard.snapshots.export import ModelExport
 from procguard.snapshots.format import Damaged
 from procguard.snapshots.inspection import OnProgress, StoredCheckpoint, Summary, checkpoints_at, summarize
 from procguard.snapshots.storage.locations import locate
+from procguard.snapshots.trainings import directory_of, training_numbers
 from procguard.system.text import format_bytes, join_names, printable, table
 
 TERMINAL_PROGRESS_S, LOG_PROGRESS_S = 0.5, 5.0
@@ -34,7 +35,8 @@ def checkpoints() -> None:
     """List, verify, complete, and export checkpoints.
 
     DIR is a job's checkpoint_dir, which may be the URL of a bucket, or the directory of one checkpoint. These
-    commands do not need PyTorch, and only complete writes to DIR.
+    commands do not need PyTorch, and only complete writes to DIR. If a script has trained several times,
+    list and verify cover all of its trainings. For the others, pass a later one as DIR/training-N.
     """
 
 
@@ -43,16 +45,25 @@ def checkpoints() -> None:
 @_json
 def list_checkpoints(location: str, as_json: bool) -> None:
     """Show the step, time, and size of each checkpoint, and whether the job finished."""
-    with _opened(location) as directory:
-        summaries = [summarize(directory, step) for step in reversed(directory.steps())]
-    if as_json:
+    trainings = _trainings_in(location)
+    listings = []
+    for number, place in trainings.items():
+        with _opened(place) as directory:
+            summaries = [summarize(directory, step) for step in reversed(directory.steps())]
         finished = bool(summaries) and summaries[-1].finished
-        _print_json(directory=location, finished=finished, checkpoints=[each._asdict() for each in summaries])
-    elif summaries:
-        rows = [("STEP", "TIME", "SIZE", "STATUS"), *map(_row, summaries)]
-        click.echo("\n".join(table(rows, right=(0, 2), indent="")))
-    else:
-        click.echo(f"{printable(location)} has no checkpoints")
+        rows = [summary._asdict() for summary in summaries]
+        listings.append({"directory": place, "finished": finished, "checkpoints": rows})
+        if as_json:
+            continue
+        if len(trainings) > 1:
+            click.echo(f"Training {number}, in {printable(place)}:")
+        if summaries:
+            cells = [("STEP", "TIME", "SIZE", "STATUS"), *map(_row, summaries)]
+            click.echo("\n".join(table(cells, right=(0, 2), indent="")))
+        else:
+            click.echo(f"{printable(place)} has no checkpoints")
+    if as_json:
+        _print_json(**_with_later_trainings(listings))
 
 
 @checkpoints.command()
@@ -65,18 +76,27 @@ def verify(ctx: click.Context, location: str, step: int | None, as_json: bool) -
 
     Exits with code 1 if one is damaged or cannot be read.
     """
-    results = []
-    with _opened(location) as directory:
-        for each in _steps(directory, location, step):
-            error = _problem_of(directory, each)
-            if error is not None and each not in directory.steps() and step is None:
-                continue  # the running job has deleted it
-            results.append({"step": each, "ok": error is None, "error": error})
-            if not as_json:
-                click.echo(f"step {each}: {'ok' if error is None else printable(error)}")
-    is_ok = bool(results) and all(each["ok"] for each in results)
+    trainings = _trainings_in(location) if step is None else {1: location}
+    reports: list[dict[str, Any]] = []
+    for number, place in trainings.items():
+        with _opened(place) as directory:
+            # One of several trainings, such as a pruned trial, may have no checkpoint.
+            steps = _steps(directory, place, step) if len(trainings) == 1 else directory.steps()
+            results = []
+            for stored_step in steps:
+                error = _problem_of(directory, stored_step)
+                if error is not None and stored_step not in directory.steps() and step is None:
+                    continue  # the running job has deleted it
+                results.append({"step": stored_step, "ok": error is None, "error": error})
+                if not as_json:
+                    label = f"training {number}, " if len(trainings) > 1 else ""
+                    click.echo(f"{label}step {stored_step}: {'ok' if error is None else printable(error)}")
+        reports.append(
+            {"directory": place, "ok": all(result["ok"] for result in results), "checkpoints": results}
+        )
+    is_ok = any(report["checkpoints"] for report in reports) and all(report["ok"] for report in reports)
     if as_json:
-        _print_json(directory=location, ok=is_ok, checkpoints=results)
+        _print_json(**_with_later_trainings(reports) | {"ok": is_ok})
     ctx.exit(0 if is_ok else 1)
 
 
@@ -88,6 +108,7 @@ def complete(location: str, step: int | None) -> None:
 
     Small checkpoints already have it. Resuming, verifying, and exporting do not need it.
     """
+    _mention_later_trainings(location)
     with _opened(location) as directory:
         step = _steps(directory, location, step)[0]
         try:
@@ -121,6 +142,7 @@ def export(
         raise UsageError(
             f"{str(output.parent)!r} is not a local directory; create it, or choose another FILE"
         )
+    _mention_later_trainings(location)
     with _opened(location) as directory:
         step = _steps(directory, location, step)[0]
         try:
@@ -144,6 +166,28 @@ def export(
     else:
         content = f"{len(model.tensors)} tensors, {format_bytes(size)}"
         click.echo(f"Exported step {step} to {printable(str(output))} ({content})")
+
+
+def _trainings_in(location: str) -> dict[int, str]:
+    """Return the directory of each training, by its number."""
+    with _opened(location):
+        job = locate(location)
+        return {number: str(directory_of(job, number)) for number in training_numbers(job)} | {1: location}
+
+
+def _with_later_trainings(reports: list[dict[str, Any]]) -> dict[str, Any]:
+    first, *later = reports
+    return first | {"later_trainings": later} if later else first
+
+
+def _mention_later_trainings(location: str) -> None:
+    places = list(_trainings_in(location).values())
+    if len(places) > 1:
+        click.echo(
+            f"Warning: this job has {len(places)} trainings, and this is the first. For the last, pass "
+            f"{printable(places[-1])}. `procguard checkpoints list` shows all of them.",
+            err=True,
+        )
 
 
 @contextmanager

@@ -244,8 +244,8 @@ class Manager(Replica):
                 counts as complete unless ``should_stop()`` is true or an exception is being handled.
         """
         super().shutdown(wait, finished=finished)
-        self._stop_signals.close()
         self._stop_timer.cancel()
+        self._stop_signals.close()
 
 
 def device_sums(tensors: Sequence[Any], row_bytes: int, weights: bytes = b"") -> Sequence[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import threading
@@ -35,6 +36,12 @@ class StopSignals:
 
     SIGUSR1 also stands for the other preemption signals, as far as they would kill the process.
 
+    A handler that the script has installed earlier runs in ``close``, if its signal has arrived. It may exit
+    or destroy the process group, so it must wait until the state is saved.
+
+    Attributes:
+        script_handlers: after ``install``, those earlier handlers by signal.
+
     Raises:
         UsageError: a signal is invalid or cannot be caught, or this is not the main thread.
     """
@@ -43,6 +50,9 @@ class StopSignals:
         if isinstance(names, str) and names:
             raise UsageError(f"stop_signals is {names!r}; pass a list, such as [{names!r}]")
         self._numbers = {signal_number(name, "stop_signals") for name in names}
+        self._named = frozenset(self._numbers)
+        self._received: set[int] = set()
+        self.script_handlers: dict[int, Any] = {}
         self._stop: Callable[[str], object] = lambda name: None
         for number in self._numbers & _UNCATCHABLE:
             raise UsageError(f"stop_signals: {signal_name(number)} cannot be caught; remove it from the list")
@@ -63,6 +73,7 @@ class StopSignals:
         for number in self._numbers:
             if number not in _previous_handlers:
                 _previous_handlers[number] = signal.signal(number, _handle_on_main_thread)
+            self.script_handlers[number] = _previous_handlers[number]
         if self._numbers:
             # Recreate the ``SignalRelay``, in case another library has replaced its signal wakeup fd.
             _close_relay()
@@ -80,12 +91,23 @@ class StopSignals:
                     _restore(number)
                 if not _previous_handlers:
                     _close_relay()
+            self._run_script_handlers()
+
+    def _run_script_handlers(self) -> None:
+        for number in sorted(self._received):
+            handler = self.script_handlers[number]
+            is_last = not any(each.handles(number) for each in _installed)
+            if is_last and callable(handler) and handler is not signal.default_int_handler:
+                handler(number, inspect.currentframe())
 
     def handles(self, number: int) -> bool:
         return number in self._numbers
 
     def notify(self, number: int) -> None:
-        self._stop(signal_name(number))
+        # A script that has claimed a signal since ``install`` may still pass it on to the earlier handler.
+        if number in self._named or signal.getsignal(number) is _handle_on_main_thread:
+            self._received.add(number)
+            self._stop(signal_name(number))
 
 
 _installed: list[StopSignals] = []
@@ -136,9 +158,11 @@ def _restore(number: int) -> bool:
     if number not in _previous_handlers or any(each.handles(number) for each in _installed):
         return False
     handler = _previous_handlers[number]
-    signal.signal(number, signal.SIG_DFL if handler is None else handler)
+    is_ours = signal.getsignal(number) is _handle_on_main_thread  # otherwise the script has replaced it
+    if is_ours:
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
     del _previous_handlers[number]
-    return True
+    return is_ours
 
 
 def _reset_after_fork() -> None:

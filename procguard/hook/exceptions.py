@@ -7,7 +7,6 @@ functions. It stores only text, because an exception object would keep the tenso
 
 from __future__ import annotations
 
-import builtins
 import logging
 import os
 import sys
@@ -16,10 +15,11 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from functools import update_wrapper, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from . import waits
+from .exit_calls import EXIT_FUNCTIONS, ExitFunction
 from .locations import is_installed
 
 if TYPE_CHECKING:
@@ -76,9 +76,9 @@ class ExceptionLog:
         traceback.TracebackException.__init__ = patched_init  # type: ignore[method-assign,assignment]
         threading.excepthook = thread_excepthook
         logging.setLogRecordFactory(record_factory)
-        for module, name in ((sys, "exit"), (os, "_exit"), (builtins, "exit"), (builtins, "quit")):
+        for module, name in (*EXIT_FUNCTIONS, (os, "_exit")):
             if hasattr(module, name):
-                setattr(module, name, _ExitFunction(module, name, self._on_exit))
+                setattr(module, name, ExitFunction(module, name, self._on_exit))
 
     def latest(self, current_exception: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
         """Return the stack of the exit call, and the exception that is being handled or was last logged."""
@@ -138,32 +138,6 @@ class ExceptionLog:
                 self._exit = stack, self.describe(sys.exc_info()[1], "now")
                 if is_os_exit:
                     self._before_hard_exit()
-
-
-class _ExitFunction:
-    """Wraps an exit function to record its calls.
-
-    This is a class so that it behaves like a built-in function, which pickles by name and does not bind
-    ``self`` when it is stored as a class attribute.
-    """
-
-    def __init__(self, module: Any, name: str, notify: Callable[[str], None]) -> None:
-        update_wrapper(self, getattr(module, name), updated=())
-        self.__module__, self._name, self._notify = module.__name__, name, notify
-        self._function = getattr(module, name)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        try:
-            self._notify(self._name)
-        finally:
-            # ``notify`` can raise during interpreter shutdown. The exit function must still run.
-            self._function(*args, **kwargs)
-
-    def __reduce__(self) -> str:
-        return self._name
-
-    def __repr__(self) -> str:
-        return repr(self._function)
 
 
 def message_of(error: BaseException) -> str:

@@ -11,6 +11,8 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Damaged
 
 FINISHED = "finished"
+ENDED_FILE = ".procguard-ended"
+"""Holds the step at which the script last left its epoch loop early and then ran to its end."""
 
 _log = logging.getLogger(__name__)
 

@@ -122,3 +122,18 @@ def test_the_callback_runs_even_while_the_main_thread_is_blocked_in_native_code(
     assert signal.set_wakeup_fd(-1) == writer
     os.close(earlier)
     os.close(writer)
+
+
+def test_a_script_that_claims_sigusr2_later_keeps_it_although_it_calls_the_earlier_handler():
+    stops = []
+    signals = StopSignals(["SIGUSR1"])
+    signals.install(stops.append)
+
+    def handler(number, frame):
+        earlier(number, frame)
+
+    earlier = signal.signal(signal.SIGUSR2, handler)
+    signal.raise_signal(signal.SIGUSR2)
+    signals.close()
+    assert signal.signal(signal.SIGUSR2, signal.SIG_DFL) is handler
+    assert stops == []

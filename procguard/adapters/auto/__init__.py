@@ -11,7 +11,6 @@ import atexit
 import importlib
 import logging
 import os
-import sys
 import weakref
 from contextlib import suppress
 from functools import wraps
@@ -20,6 +19,8 @@ from typing import Any
 from procguard.adapters.auto.mode import ModeChoice
 from procguard.adapters.auto.trackers import patch_trackers
 from procguard.adapters.auto.trackers.scope import scope as tracker_scope
+from procguard.adapters.auto.trials import trials
+from procguard.client.script_exit import Ending, script_exit
 from procguard.env import PREPARED_SUFFIX, TrainerSettings
 from procguard.errors import UsageError
 from procguard.system.after_import import after_import
@@ -73,6 +74,7 @@ class _Patches:
             after_import("transformers.trainer", self._patch_transformers)
             after_import("lightning.pytorch.trainer.trainer", self._patch_lightning)
             after_import("pytorch_lightning.trainer.trainer", self._patch_pytorch_lightning)
+            after_import("optuna.trial", trials.patch)
             patch_trackers()
             atexit.register(self._warn_if_unused)
 
@@ -209,7 +211,7 @@ class _Patches:
             _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch%s", change, scope)
 
     def _warn_if_unused(self) -> None:
-        has_crashed = hasattr(sys, "last_value")
+        has_crashed = script_exit.ending() is Ending.FAILURE
         if self.options is not None and not has_crashed:
             tracker_scope.script_ended()
             self.mode.check_at_exit()

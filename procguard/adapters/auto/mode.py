@@ -17,6 +17,7 @@ from procguard.exit_codes import USAGE
 from procguard.system.logs import once_per_console
 
 if TYPE_CHECKING:
+    from procguard.adapters.auto.catalog import Catalog
     from procguard.snapshots.storage.locations import Location
 
 CHECKPOINTER_OPTIONS = frozenset(
@@ -41,18 +42,38 @@ class Training:
     """One call of a trainer.
 
     Attributes:
-        options: its checkpoint settings, named as in ``Checkpointer``.
+        shared_options: the job's checkpoint settings, named as in ``Checkpointer``.
+        catalog: the job's stored trainings.
+        previous: the number of the training that this process has run last, or 0.
+        follows_error: whether that training has raised an exception.
+        number: this training's place in the catalog. It is 0 until its settings are known.
+        has_successor: whether an earlier process has begun a later training.
         earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
         steps: how far this one has come.
         parts: further parts of its state, by name. Add them before the framework's loop begins.
         is_repeating: whether a resume is running hooks that had already run before the snapshot.
     """
 
-    options: dict[str, Any]
+    shared_options: dict[str, Any]
+    catalog: Catalog
+    previous: int
+    follows_error: bool
     earlier_steps: int
+    number: int = 0
+    has_successor: bool = False
     steps: int = 0
     parts: dict[str, Any] = field(default_factory=dict)
     is_repeating: bool = False
+
+    @property
+    def directory(self) -> Location:
+        from procguard.snapshots.trainings import directory_of
+
+        return directory_of(self.catalog.directory, self.number)
+
+    @property
+    def options(self) -> dict[str, Any]:
+        return self.shared_options | {"checkpoint_dir": str(self.directory)}
 
     def continue_from(self, step: int) -> None:
         """Call this first if the framework's own count already includes ``step`` earlier steps."""
@@ -64,7 +85,7 @@ class ModeChoice:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = {name: value for name, value in options.items() if value is not None}
-        self._completed = self._steps = 0
+        self._previous = self._steps = 0
         self._is_training = self._was_interrupted = False
 
     @cached_property
@@ -89,9 +110,16 @@ class ModeChoice:
             )
         return is_possible and (not settings.is_elastic if was_one_world is None else was_one_world)
 
+    @cached_property
+    def _catalog(self) -> Catalog:
+        from procguard.adapters.auto.catalog import Catalog
+
+        assert self.directory is not None
+        return Catalog(self.directory)
+
     @contextmanager
     def next_training(self) -> Iterator[Training | None]:
-        """Yield None if the training is not saved."""
+        """Begin the script's next training. Yields None if it is not saved."""
         from procguard.snapshots.server.client import announce_directory
 
         if self.directory is None:
@@ -100,30 +128,30 @@ class ModeChoice:
             yield None
             return
         # The launcher would otherwise take the updates of a learning rate finder for unprotected training.
-        announce_directory(directory := self._directory_of(self._completed + 1))
-        options = self._options | {"checkpoint_dir": str(directory)}
+        if not self._previous:
+            announce_directory(self.directory)
+        training = Training(self._options, self._catalog, self._previous, self._was_interrupted, self._steps)
         self._is_training = self._was_interrupted = True
         try:
-            yield (training := Training(options, self._steps))
-            self._completed += 1
-            self._steps = max(self._steps, training.earlier_steps + training.steps)
+            yield training
             self._was_interrupted = False
         finally:
             self._is_training = False
-
-    def _directory_of(self, number: int) -> Location:
-        assert self.directory is not None
-        return self.directory if number == 1 else self.directory / f"training-{number}"
+            self._previous = training.number or self._previous
+            self._steps = max(self._steps, training.earlier_steps + training.steps)
 
     def check_at_exit(self) -> None:
-        """Fail if the script has skipped a training, since a later one has then resumed the wrong state."""
-        if not self._completed or self._was_interrupted:
+        """Fail if the script has skipped one of several equal trainings, which are known by their order."""
+        if not self._previous or self._was_interrupted:
             return
-        if _was_one_world(unused := self._directory_of(self._completed + 1)):
+        from procguard.snapshots.trainings import directory_of
+
+        unused = directory_of(self._catalog.directory, self._previous + 1)
+        if _was_one_world(unused) and self._catalog.is_like_its_predecessor(self._previous + 1):
             _log.error(
                 "The script ran fewer trainings than before, and did not reach %s. ProcGuard tells trainings "
-                "apart by their order, so this result may be wrong. Let the script call each of them again "
-                "(a finished one returns immediately), or run each as its own job",
+                "with equal settings apart by their order, so this result may be wrong. Let the script call "
+                "each of them again (a finished one returns immediately), or run each as its own job",
                 unused,
             )
             sys.stdout.flush()

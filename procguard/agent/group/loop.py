@@ -251,6 +251,9 @@ class GroupLoop:
         self._calls.end(outcome)
         self._runner.output.end_round()
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
+        if outcome.ending is OutcomeKind.SUCCEEDED:
+            self._runner.snapshots.record_success()
+            self._protection.check_final_step(self._hangs.last_step or 0)
         self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
         if isinstance(self._calls.error, (RendezvousTimeout, LighthouseUnreachable)):
             self._console.start_error = outcome.text

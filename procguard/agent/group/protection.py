@@ -85,6 +85,16 @@ class ProtectionWatch:
         """Call for adopted workers, which have named their directory to an earlier launcher."""
         self._is_watching = False
 
+    def check_final_step(self, step: int) -> None:
+        """Call after a success. Warns if the workers have left an older snapshot as the final state."""
+        newest = self._snapshots.newest_snapshot()
+        if newest is not None and newest[0] < step and not (self._plan.replicas or self._state.was_spare):
+            self._console.set_warning(
+                "final checkpoint",
+                f"The steps after {newest[0]} are not saved, because the script exited before its training "
+                "was closed. With Checkpointer, use a `with` block or call close()",
+            )
+
     def check(self, *, has_finished: bool = False) -> None:
         """Call periodically, and at the end."""
         for topic, text in self._snapshots.warnings.copy().items():

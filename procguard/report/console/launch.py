@@ -173,7 +173,7 @@ class LaunchConsole:
             remarks.insert(
                 0, f"Training had reached step {step + summary.steps_unsaved}, which was not saved"
             )
-        elif outcome == "stopped" and self.relaunch_step is not None and not has_left:
+        elif outcome != "failed" and self.relaunch_step is not None and not has_left:
             remarks.insert(
                 0, f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
             )

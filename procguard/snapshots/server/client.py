@@ -8,7 +8,7 @@ import select
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import SimpleQueue
@@ -68,8 +68,8 @@ class SnapshotClient:
         start_thread("procguard-snapshot-client", self._listen, on_restart)
         return slots
 
-    def announce_directory(self, directory: Location) -> None:
-        messages.send(self._socket, Request(str(directory), ranks=0))
+    def announce_directory(self, directory: Location, superseded: Sequence[Location] = ()) -> None:
+        messages.send(self._socket, Request(str(directory), ranks=0, supersedes=list(map(str, superseded))))
 
     def request_save(self, is_wanted: bool) -> None:
         """Have the launcher write this node's newest snapshot to disk, or withdraw that request."""
@@ -89,6 +89,9 @@ class SnapshotClient:
     def announce_finish(self, step: int) -> None:
         """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
         self._update(WorkerUpdate(finished=step))
+
+    def announce_early_exit(self) -> None:
+        self._update(WorkerUpdate(left_early=True))
 
     def announce_warning(self, topic: str, text: str) -> None:
         self._update(WorkerUpdate(warning=(printable(topic), abridge(printable(text), WARNING_CHARS_MAX))))
@@ -151,7 +154,7 @@ def socket_path() -> str | None:
     return path if isinstance(path, str) else None
 
 
-def announce_directory(directory: Location) -> None:
+def announce_directory(directory: Location, superseded: Sequence[Location] = ()) -> None:
     """Tell this worker's launcher, if it has one, which checkpoint directory the job uses.
 
     Then wait until the launcher has read the lease there. A replaced node 0 could otherwise train with its
@@ -160,7 +163,7 @@ def announce_directory(directory: Location) -> None:
     if (path := socket_path()) is None:
         return
     with suppress(OSError), closing(SnapshotClient(path)) as client:
-        client.announce_directory(directory)
+        client.announce_directory(directory, superseded)
         if isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
             ready, deadline = report.with_suffix(messages.READY_SUFFIX), time.monotonic() + STALL_S
             while report.parent.exists() and not ready.exists() and time.monotonic() < deadline:

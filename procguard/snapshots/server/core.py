@@ -137,6 +137,10 @@ class SnapshotServer:
         self._writer.begin_final_write()
         self._writer.await_announcement()
 
+    def record_success(self) -> None:
+        """Call before ``close`` if all workers of the job have exited with 0."""
+        self._writer.record_success()
+
     def hand_over(self) -> None:
         """Call before the job continues without this node, which keeps running. See ``SnapshotWriter``."""
         self._writer.hand_over()
@@ -199,6 +203,9 @@ class SnapshotServer:
         self._report_directory(request.directory)
         self.versions = request.versions or self.versions
         path = locate(request.directory)
+        for superseded in map(locate, request.supersedes):
+            if self._store.retire(superseded):
+                self._writer.save_and_release(superseded)
         if self._store.is_new(path):
             with logging_bugs():
                 self._save_abandoned_directories(path)
@@ -243,6 +250,8 @@ class SnapshotServer:
             self._store.record_earlier_steps(path, update.earlier)
         elif update.finished is not None:
             self._writer.record_finish(path, update.finished)
+        elif update.left_early:
+            self._writer.record_early_exit(path)
         elif update.writing:
             self._worker_writes.record_progress()
         elif update.write_s is not None:

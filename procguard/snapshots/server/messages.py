@@ -53,6 +53,8 @@ class Request(Struct, frozen=True, omit_defaults=True):
     """Whether this connection is for mirroring. It then has no ``ranks``."""
     versions: dict[str, str] = {}
     """The versions of the worker's Python and frameworks, which can differ from the launcher's."""
+    supersedes: list[str] = []
+    """The directories of trainings that the script has left behind. Their snapshots are saved and freed."""
 
     def __post_init__(self) -> None:
         if not self.directory or b"\0" in os.fsencode(self.directory):
@@ -72,6 +74,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """The number of steps of the script's earlier trainings, which the launcher's count includes."""
     finished: int | None = None
     """From rank 0: the job has ended normally with the checkpoint of this step."""
+    left_early: bool = False
+    """The script has left its epoch loop early, and rank 0 writes ``ENDED_FILE`` when it exits."""
     warning: tuple[str, str] | None = None
     """A topic, and a text for the launcher's last line and its report. An empty text withdraws the topic."""
     restart_for: str | None = None

@@ -30,7 +30,7 @@ class SnapshotStore:
         self._in_use: set[Location] = set()
         """The directories that the workers have used since their last restart."""
         self._abandoned: set[Location] = set()
-        """The directories that ``take_abandoned`` has returned."""
+        """The directories whose snapshots are being saved and freed, or have been."""
 
     @property
     def paths(self) -> tuple[Location, ...]:
@@ -45,6 +45,8 @@ class SnapshotStore:
         count = ranks * SLOTS_PER_RANK
         with self._lock:
             self._in_use.add(path)
+            if ranks:
+                self._abandoned.discard(path)
             self._latest = self._latest if path in self._slots else path
             slots = self._slots.setdefault(path, [])
             while len(slots) < count:
@@ -128,12 +130,22 @@ class SnapshotStore:
             self._abandoned.update(steps)
         return steps
 
+    def retire(self, path: Location) -> bool:
+        """Mark a directory as unused. Returns whether it has snapshots that are not being saved yet."""
+        with self._lock:
+            self._in_use.discard(path)
+            if path in self._abandoned or not self.snapshots(path):
+                return False
+            self._abandoned.add(path)
+        return True
+
     def release_if_unused(self, path: Location) -> None:
         """Free the memory of a directory's snapshots, unless the workers have returned to it."""
         with self._lock:
             if path not in self._in_use:
                 for slot in self._slots[path]:
                     slot.release()
+                self._mirrors[path].store.expect(())
 
     def close(self) -> None:
         """Free everything. No thread may still be reading a slot."""

@@ -13,6 +13,7 @@ from functools import partial
 from procguard.errors import CheckpointError, ProcGuardError
 from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.finished import ENDED_FILE
 from procguard.snapshots.handover import STALL_S, Handover
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.server.store import SnapshotStore
@@ -59,6 +60,7 @@ class SnapshotWriter:
         self._finished_steps: dict[Location, int] = {}
         self._announced, self._closing = threading.Event(), threading.Event()
         self._progress_at = 0.0
+        self._unconfirmed_ends: set[Location] = set()
 
     # --- while the launcher runs --------------------------------------------------------------------
 
@@ -100,6 +102,13 @@ class SnapshotWriter:
     def record_finish(self, path: Location, step: int) -> None:
         """Have the final write make the checkpoint of ``step`` readable by ``dcp.load``."""
         self._finished_steps[path] = step
+
+    def record_early_exit(self, path: Location) -> None:
+        """Have the final write delete ``ENDED_FILE``, unless ``record_success`` follows."""
+        self._unconfirmed_ends.add(path)
+
+    def record_success(self) -> None:
+        self._unconfirmed_ends.clear()
 
     def _save(self, canceled: threading.Event, is_node_lost: bool) -> None:
         def check_canceled() -> None:
@@ -189,6 +198,9 @@ class SnapshotWriter:
             with logging_bugs(), suppress(OSError):
                 if self._unsaved(directory):
                     self.relaunch_step = max(directory.steps(), default=0)
+        for path in tuple(self._unconfirmed_ends):
+            with suppress(OSError):
+                CheckpointDirectory(path).storage.delete(ENDED_FILE)
         for path, step in tuple(self._finished_steps.items()):
             self._add_dcp_metadata(CheckpointDirectory(path), step)
 

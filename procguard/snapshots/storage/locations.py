@@ -70,6 +70,11 @@ def absolute(directory: str | os.PathLike[str]) -> str:
     return os.path.abspath(location) if isinstance(location, Path) else str(location)
 
 
+def canonical(location: Location) -> str:
+    """Return a name that differs for a copy of the directory, but not for a symbolic link to it."""
+    return os.path.realpath(location) if isinstance(location, Path) else str(location)
+
+
 def storage_at(location: Location, retry_s: float = RETRY_S) -> Storage:
     """``retry_s`` is how long a request to a bucket is retried. This function does no I/O."""
     if isinstance(location, BucketUrl):

@@ -58,11 +58,10 @@ def test_a_directory_of_one_world_stays_so_or_is_rejected(tmp_path, monkeypatch)
 
 def train(choice, steps):
     loop = SimpleNamespace(state_dict=dict, load_state_dict=print)
-    with (
-        choice.next_training() as training,
-        Checkpointer(**training.options, state={OLD_LOOP_KEY: loop}) as saver,
-    ):
-        saver.end_step()
+    with choice.next_training() as training:
+        training.number = training.previous + 1
+        with Checkpointer(**training.options, state={OLD_LOOP_KEY: loop}) as saver:
+            saver.end_step()
         if not steps:
             raise SystemExit(143)
         training.steps = steps

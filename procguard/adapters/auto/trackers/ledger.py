@@ -19,7 +19,7 @@ from procguard.errors import UsageError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import ONE_REPLICA, Job
 from procguard.snapshots.owners import check_owner
-from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.snapshots.storage.locations import Location, canonical, storage_at
 from procguard.system.decoding import resolved
 
 DIRECTORY = ".procguard-trackers"
@@ -36,6 +36,8 @@ class _Content(msgspec.Struct):
     """The newest step on disk when the job last stopped."""
     abandoned: dict[str, int | None] = {}
     """For each history, how many entries it had when the user last went back. None means all of them."""
+    directory: str = ""
+    """Where the job was when it wrote this. Release c66d7425 did not record that."""
 
 
 class Ledger:
@@ -56,9 +58,24 @@ class Ledger:
         with tolerating_errors(str(directory / self._name)), suppress(FileNotFoundError):
             content = self._storage.read(self._name, BYTES_MAX)
             self._content = msgspec.json.decode(content, type=resolved(_Content))
-            if not TrainerSettings.read().restart_count:
+            if self._is_copy():
+                self._content = _Content()
+            elif not TrainerSettings.read().restart_count:
                 self._check_relaunch()
+        self._content.directory = canonical(directory)
         self.was_unfinished = self._content.is_unfinished
+
+    def _is_copy(self) -> bool:
+        """Return whether the runs belong to a job in another directory. A job that was moved keeps them."""
+        origin = self._content.directory
+        if origin in ("", canonical(self._directory)):
+            return False
+        if "://" in origin or not isinstance(self._directory, Path):
+            return True
+        try:
+            return not os.path.samefile(Path(origin, self._name), self._directory / self._name)
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
 
     def _check_relaunch(self) -> None:
         if self._is_in_use():  # this job is about to be rejected

@@ -273,11 +273,13 @@ class Snapshotter:
             self._voter.record_failed_copy()
             self._protection.failed(failure)
             return
-        if buffer is None:
+        if not may_save:
+            self._voter.record_failed_copy()
+            if decision.write_checkpoint:
+                self.request_checkpoint()
+        elif buffer is None:
             live = read_without_snapshot(state)
             self._writes.begin(step, lambda: live, is_live=True)
-        elif not may_save:
-            self._voter.record_failed_copy()
         elif (snapshot := self._copier.begin(state, buffer, mirror=decision.mirror)) is None:
             self._voter.record_lack_of_memory()
         elif decision.write_checkpoint:
@@ -285,7 +287,7 @@ class Snapshotter:
         slot = None if snapshot is None else snapshot.buffer.slot
         self.just_saved = Saved(state.metadata.part.snapshot, slot, decision.write_checkpoint)
         if self._protection is not None:
-            self._protection.saved(state, is_copied=buffer is None or snapshot is not None)
+            self._protection.saved(state, is_copied=may_save and (buffer is None or snapshot is not None))
 
     # --- on request ---------------------------------------------------------------------------------
 
@@ -411,6 +413,11 @@ class Snapshotter:
             assert self._protection is not None
             self._protection.failed(failure)
             write(None, is_complete=False)
+
+    def announce_early_exit(self) -> None:
+        """Tell ``procguard-run`` that the script has left its epoch loop early."""
+        if self._memory.link is not None:
+            self._memory.link.announce_early_exit()
 
     def announce_stop(self) -> None:
         """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""

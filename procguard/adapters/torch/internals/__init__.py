@@ -143,6 +143,19 @@ def has_state_dict_hooks(module: Any) -> bool:
     return bool(module._state_dict_hooks or module._state_dict_pre_hooks)
 
 
+def hooks_of(module: Any) -> list[Any]:
+    """Return the forward and backward hooks of one module, and the gradient hooks of its own parameters."""
+    tables = [
+        module._forward_pre_hooks,
+        module._forward_hooks,
+        module._backward_pre_hooks,
+        module._backward_hooks,
+    ]
+    for parameter in module.parameters(recurse=False):
+        tables += [parameter._backward_hooks, parameter._post_accumulate_grad_hooks]
+    return [hook for table in tables if table for hook in table.values()]
+
+
 def non_persistent_buffers(module: Any) -> dict[str, Any]:
     return {name: module._buffers.get(name) for name in sorted(module._non_persistent_buffers_set)}
 

@@ -28,6 +28,7 @@ from procguard.adapters.torch.state.job import JobState, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.script import wrappers
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
+from procguard.adapters.torch.state.script.rebuilt import GuardedHooks, UnchangedEntries
 from procguard.adapters.torch.state.script.variables import has_state_dict, is_plain
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -42,10 +43,11 @@ class Checkpointer:
     Create it on every rank, from the main thread, after ``init_process_group``. The constructor resumes from
     the newest intact snapshot or checkpoint, if there is one::
 
-        checkpointer = Checkpointer("checkpoints", model, optimizer, {"scheduler": scheduler}, loader=loader)
-        for epoch in checkpointer.epochs(EPOCHS):
-            train_one_epoch(model, loader)
-            scheduler.step()
+        state = {"scheduler": scheduler}
+        with Checkpointer("checkpoints", model, optimizer, state, loader=loader) as checkpointer:
+            for epoch in checkpointer.epochs(EPOCHS):
+                train_one_epoch(model, loader)
+                scheduler.step()
 
     A loop without a loader counts steps instead::
 
@@ -66,9 +68,11 @@ class Checkpointer:
             DeepSpeed engine brings its own optimizer and scheduler.
         state: whatever else training changes, keyed by name: objects with ``state_dict`` and
             ``load_state_dict``, dictionaries, lists, namespaces and random number generators. They are
-            restored in place. Each rank's values are saved separately.
+            restored in place. Each rank's values are saved separately. A value of None is ignored.
         loader: the object that the training loop iterates over inside ``epochs``, or a list of them. Pass an
             empty list if each epoch creates its loader, and see ``follow``.
+        restore_attributes: whether a resume also restores the attributes of modules and optimizers, and the
+            ``requires_grad`` flags, that training has changed. Pass False if the script rebuilds them itself.
         checkpoint_every, keep_checkpoints, keep_every, snapshot_every, snapshot_buffers: see ``prepare``.
         stop_signals: these signals make all ranks save a checkpoint at the same step and exit with code 143.
         timeout: ``procguard-run`` restarts the workers if they all hang for this long.
@@ -86,6 +90,7 @@ class Checkpointer:
         state: Mapping[str, Any] | None = None,
         *,
         loader: Iterable[Any] | None = None,
+        restore_attributes: bool = True,
         checkpoint_every: int | timedelta | None = None,
         keep_checkpoints: int | None = None,
         keep_every: int | None = None,
@@ -105,7 +110,11 @@ class Checkpointer:
             }
         )
         loaders, model = _as_list(loader), wrappers.inner_model(model)
-        objects = {name: each for name, each in (state or {}).items() if id(each) not in map(id, loaders)}
+        objects = {
+            name: value
+            for name, value in (state or {}).items()
+            if value is not None and id(value) not in map(id, loaders)
+        }
         optimizers = [wrappers.inner_optimizer(each) for each in _as_list(optimizer)]
         is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
         _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
@@ -118,10 +127,16 @@ class Checkpointer:
             if loader is None
             else EpochLoop(root, optimizers, list(objects.values()), model if is_deepspeed else None)
         )
+        entries = UnchangedEntries(root, declared=objects.values())
         # These scripts choose what to save, and may count on a restart to rebuild the caches of their model.
-        discovered = ScriptObjects(lambda: roots, is_cautious=True)
+        discovered = ScriptObjects(
+            lambda: roots, is_cautious=True, is_restored=restore_attributes, after_load=entries.after_load
+        )
+        parts = loop.parts if loop else {}
+        if restore_attributes:
+            parts |= {"unchanged_entries": entries, "guarded_hooks": GuardedHooks(root)}
         with _keeping_training_mode(root) if loop is None else loop.following(loaders):
-            job = JobState(model, optimizers, discovered, declared=objects, parts=loop.parts if loop else {})
+            job = JobState(model, optimizers, discovered, declared=objects, parts=parts)
             self._session = Session(
                 options,
                 job,

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 from contextlib import suppress
 
+from procguard.client.script_exit import Ending, script_exit
 from procguard.env import LAUNCH_DIRECTORY
+from procguard.snapshots.finished import ENDED_FILE
 from procguard.snapshots.storage.interface import Storage
 
-ENDED_FILE = ".procguard-ended"
-"""Holds the step at which the script last left its loop early and then ran to its end."""
 BYTES_MAX = 32
 
 Process = tuple[str, int]
@@ -27,10 +26,11 @@ def this_process() -> Process:
 
 
 def record_end_at_exit(storage: Storage, step: int) -> None:
+    """Record that the script has run to its end. The launcher retracts that unless all ranks exit with 0."""
     owner = this_process()
 
     def record() -> None:
-        if this_process() == owner and not hasattr(sys, "last_value"):
+        if this_process() == owner and script_exit.ending() is not Ending.FAILURE:
             with suppress(OSError):
                 if storage.names():  # a script may delete its checkpoint directory
                     storage.put(ENDED_FILE, str(step).encode())

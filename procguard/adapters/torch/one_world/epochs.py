@@ -19,6 +19,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from procguard.adapters.patching import replaced
+from procguard.adapters.torch.checkpointing.at_exit import fail_at_exit, warn_of_unsaved_steps
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.internals.frames import is_leaving_loop
 from procguard.adapters.torch.one_world import early_exit
@@ -33,7 +34,8 @@ from procguard.adapters.torch.state.script.updates import Updates
 from procguard.adapters.torch.state.script.variables import assign_scalars, generators_in, scalars_in
 from procguard.adapters.torch.state.script.wrappers import inner_scheduler
 from procguard.client.progress import report_progress
-from procguard.errors import UsageError
+from procguard.client.script_exit import Ending, script_exit
+from procguard.errors import CheckpointError, UsageError
 from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
@@ -83,6 +85,7 @@ class EpochLoop:
         self._random = rng.read_sources(self._generators)
         self._objects, self._scalars = objects, scalars_in(objects)
         self._left_by: tuple[str, int] | None = None
+        self._unraised: CheckpointError | None = None
         self._repeating = ExitStack()
         self._settings: list[dict[str, Any]] = []
         self._epoch = self._steps = self._missed_steps = self._steps_before_epoch = self._engine_steps = 0
@@ -119,7 +122,7 @@ class EpochLoop:
         self._steps = session.step - self._missed_steps
         self._engine_steps = getattr(self._engine, "global_steps", 0)
         # This runs before the session's exit handler, which would save the middle of a step.
-        atexit.register(self.close_after_error)
+        atexit.register(self._at_exit)
 
     def save(self) -> EpochsRecord:
         return EpochsRecord(
@@ -154,6 +157,7 @@ class EpochLoop:
             self._epoch = start
         elif self._stays_out_of_loop():
             stop = self._epoch
+            self._session.announce_early_exit()
             self._record_end_at_exit()
         self._left_by = None
         return self._run(stop)
@@ -165,7 +169,7 @@ class EpochLoop:
                 yield self._epoch
             except GeneratorExit:
                 if is_leaving_loop():
-                    self.leave()
+                    self._leave_in_finalizer()
                 raise
             if self._is_closed:
                 return
@@ -309,8 +313,27 @@ class EpochLoop:
 
     # --- closing ------------------------------------------------------------------------------------
 
+    def _leave_in_finalizer(self) -> None:
+        """Python ignores a finalizer's errors, so keep one for ``Checkpointer.close`` or for the exit."""
+        try:
+            self.leave()
+        except CheckpointError as error:
+            self._unraised = error
+            atexit.register(self._at_exit)
+
+    def _at_exit(self) -> None:
+        if self._unraised is not None:
+            fail_at_exit(self._unraised)
+        elif self._has_unsaved_steps and script_exit.ending() is not Ending.FAILURE:
+            warn_of_unsaved_steps("checkpointer.close()")
+        self.close_after_error()
+
     def leave(self) -> None:
         """Save a loop that the script has left early."""
+        if (error := self._unraised) is not None:
+            self._unraised = None
+            atexit.unregister(self._at_exit)
+            raise error
         if self._is_closed:
             return
         self.pass_continues()
@@ -320,6 +343,7 @@ class EpochLoop:
             self.close_after_error()
             return
         self._left_by = early_exit.this_process()
+        self._session.announce_early_exit()
         if self.loaders.saved is None and not self.loaders.leave_pass():
             self._end_epoch(is_complete=self.step > self._steps_before_epoch)
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
@@ -361,7 +385,7 @@ class EpochLoop:
     def _detach(self) -> None:
         self._is_closed = True
         self._repeating.close()
-        atexit.unregister(self.close_after_error)
+        atexit.unregister(self._at_exit)
         self._updates.close()
         self.loaders.close()
 

@@ -14,6 +14,7 @@ import torch
 
 from procguard.adapters.auto.mode import Training
 from procguard.adapters.torch.one_world.edits.fingerprints import note_seed
+from procguard.adapters.torch.one_world.lightning_directories import ModelDirectories
 from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
 from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
 from procguard.adapters.torch.one_world.lightning_settings import LightningSettings
@@ -177,11 +178,12 @@ class _Loop:
         # LightningCLI's callback holds its parser, which has no training state.
         members = [member for each in trainer.callbacks for member in vars(each).values()]
         excluded += [each for each in members if isinstance(each, ArgumentParser)]
+        directories = ModelDirectories(trainer, self._training.catalog.directory, self._patches)
         objects = ScriptObjects(
             self._roots,
             excluded=excluded,
             data=("datamodule",),
-            # A script may choose a new directory after a restart, in which the best checkpoints are not.
+            after_load=directories.after_load,
             always=[(each, "dirpath") for each in trainer.checkpoint_callbacks],
         )
         self._session = TrainerSession(
@@ -189,17 +191,29 @@ class _Loop:
             self._manager,
             self._patches,
             trainer.strategy.model,
-            trainer.optimizers,
+            # If ``configure_optimizers`` returns None, Lightning uses an optimizer without parameters.
+            [optimizer for optimizer in trainer.optimizers if getattr(optimizer, "param_groups", True)],
             objects=objects,
             parts={
                 LOOP_PART: self,
+                "directories": directories,
                 "hooks": CheckpointHooks(trainer),
                 "log_steps": _log_steps(self._epochs.val_loop),
             },
             settings=self._settings.with_data(self._loaders),
+            script_model=trainer.lightning_module,
             schedules=self._settings.schedules(),
         )
         self._total_batches = self._epochs.batch_progress.total.ready
+        self._skip_lightnings_signal_handlers()
+
+    def _skip_lightnings_signal_handlers(self) -> None:
+        """Keep only the script's handlers. Lightning's start collectives, which the other ranks may not."""
+        connector = self._trainer._signal_connector
+        handlers = self._session.script_handlers
+        for number, handler in handlers.items():
+            if type(handler).__module__ == type(connector).__module__:
+                handlers[number] = connector._original_handlers.get(number)
 
     def _roots(self) -> dict[str, Any]:
         trainer = self._trainer

@@ -7,29 +7,29 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, SubsetRandomSampler
 
 from procguard.adapters.torch.one_world.edits.arguments import LIGHTNING_TERMS, lightning_arguments
 from procguard.adapters.torch.one_world.edits.schedules import Schedules
-from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings, describe_base_model
+from procguard.adapters.torch.one_world.edits.settings import InitialModel, TrainerScriptSettings
 from procguard.adapters.torch.one_world.trainer_session import wrap
 
 
 class LightningSettings:
     def __init__(self, trainer: Any, patches: ExitStack) -> None:
         self._trainer, connector = trainer, trainer._checkpoint_connector
-        self._base_model: str | None = None
+        self._model = InitialModel(None, {})
         wrap(patches, connector, "_restore_modules_and_callbacks", self._restore_modules)
         wrap(patches, connector, "restore_training_state", self._restore_training)
 
     def _restore_modules(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._base_model = describe_base_model(self._trainer.lightning_module)
+        self._model = InitialModel.of(self._trainer.lightning_module)
         return original(*args, **kwargs)
 
     def _restore_training(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Lightning's Tuner also calls this, with its own optimizers, so the last call counts."""
         trainer = self._trainer
-        self._settings = TrainerScriptSettings(LIGHTNING_TERMS, trainer.world_size, self._base_model)
+        self._settings = TrainerScriptSettings(LIGHTNING_TERMS, trainer.world_size, self._model)
         self._settings.add_optimization(trainer.optimizers, self._schedulers)
         self._settings.add("arguments", partial(lightning_arguments, trainer))
         return original(*args, **kwargs)
@@ -45,6 +45,8 @@ class LightningSettings:
             if isinstance(loader, DataLoader):
                 name = f"train_dataloader {index}" if index else "train_dataloader"
                 self._settings.add_dataset(f"the dataset of {name}", loader.dataset)
+                if isinstance(sampler := _script_sampler(loader), SubsetRandomSampler):
+                    self._settings.add_selection(f"the sampler of {name}", sampler)
                 self._settings.add(name, partial(dict, {f"batch_size of {name}": loader.batch_size}))
         return self._settings
 
@@ -57,3 +59,8 @@ class LightningSettings:
             trainer.accumulate_grad_batches,
         ]
         return Schedules(self._schedulers, length=str(length))
+
+
+def _script_sampler(loader: DataLoader[Any]) -> Any:
+    """With several ranks, Lightning wraps a custom sampler in a dataset of its own sampler."""
+    return getattr(getattr(loader.sampler, "dataset", None), "_sampler", loader.sampler)

@@ -51,6 +51,10 @@ class OneWorldManager:
             f"own steps. For a full Manager, {FULL_MANAGER}"
         )
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy or a pickle of the trainer does not belong to this training, and gets None."""
+        return type(None), ()
+
     def current_step(self) -> int:
         return self._read_step()
 

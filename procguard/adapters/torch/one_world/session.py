@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.at_exit import finish_at_exit
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
 from procguard.adapters.torch.checkpointing.protection import RestoreCheck
 from procguard.adapters.torch.checkpointing.reader import Reader
@@ -32,6 +33,7 @@ from procguard.adapters.torch.one_world.nan.watch import NanWatch
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.adapters.torch.state.job import JobState
 from procguard.client.progress import pause_progress, report_progress, resuming, set_hang_timeout
+from procguard.client.script_exit import script_exit
 from procguard.client.step.work import require_positive_timedelta
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
@@ -59,6 +61,11 @@ def checkpoint_options(arguments: dict[str, Any]) -> CheckpointOptions:
     return options
 
 
+def world_ranks() -> RankGroup:
+    """Create ProcGuard's own group of all ranks. This is a collective call."""
+    return RankGroup(dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else RankGroup(0, 1)
+
+
 class Session:
     """The constructor loads the newest state, and is a collective call. ``finish_resume`` completes that.
 
@@ -77,6 +84,7 @@ class Session:
         state: JobState,
         settings: ScriptSettings,
         *,
+        ranks: RankGroup | None = None,
         earlier_steps: int = 0,
         needs_every_rank: bool = False,
         overhead: float = OVERHEAD,
@@ -86,20 +94,18 @@ class Session:
         environment = TrainerSettings.read()
         timeout = require_positive_timedelta("timeout", environment.timeout or timeout)
         self._state, self._settings = state, settings
-        self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
+        self.signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
         self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
         self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
-        self.ranks = RankGroup(
-            *((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
-        )
+        self.ranks = ranks or world_ranks()
         self._snapshots = Snapshotter(
             options,
             self.ranks,
             state.model,
             lambda: {"progress": {"step": self.step}} | state.save(),
             settings,
-            exits_on_restart=self._signals.handles(signal.SIGTERM),
+            exits_on_restart=self.signals.handles(signal.SIGTERM),
             may_diverge=True,
             needs_every_rank=needs_every_rank,
             overhead=overhead,
@@ -111,10 +117,11 @@ class Session:
         self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
         self._check = ResumeCheck(self._snapshots, self.ranks, state.optimizers)
-        self._signals.install(self._on_signal)
+        self.signals.install(self._on_signal)
         if not self._snapshots.outlives_process:
             self._ctrl_c.install()
         self._timer = stop_timer(environment.stop_at, self.request_stop)
+        script_exit.watch()
         atexit.register(self._at_exit)
         set_hang_timeout(self, timeout.total_seconds())
         if earlier_steps:
@@ -198,8 +205,10 @@ class Session:
             return
         if any(self.ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
-            self._close(has_failed=False)
+            with suppress(SystemExit):  # from the script's own signal handler
+                self._close(has_failed=False)
             raise SystemExit(STOPPED)
+        self._nan.may_save(step, is_last=True)
         with pause_progress("checkpoint"):
             self._ctrl_c.save_and_raise(
                 partial(self._snapshots.finish, step, has_failed=False, wait_for_ranks=True)
@@ -237,6 +246,13 @@ class Session:
         """That of the checkpoint directory."""
         return self._snapshots.directory.storage
 
+    def warn(self, topic: str, text: str) -> None:
+        """Show a warning now, in the launcher's last line, and in the report. Call on all ranks."""
+        self._snapshots.console.warn(topic, text)
+
+    def announce_early_exit(self) -> None:
+        self._snapshots.announce_early_exit()
+
     def status(self) -> CheckpointStatus:
         return self._snapshots.status()
 
@@ -257,7 +273,8 @@ class Session:
         self._ctrl_c.raise_if_pending()
 
     def _at_exit(self) -> None:
-        self._close(has_failed=hasattr(sys, "last_value"), waits=False)
+        if os.getpid() == self._pid:
+            finish_at_exit(partial(self._close, waits=False), "checkpointer.close()")
 
     def _close(self, *, has_failed: bool, waits: bool = True, is_complete: bool = False) -> None:
         if self._is_closed or os.getpid() != self._pid:
@@ -267,7 +284,7 @@ class Session:
         self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
         if not has_failed:
             self._settings.report()
-            self._nan.may_save(self.step + is_updating)
+            self._nan.may_save(self.step + is_updating, is_last=True)
         elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers
             warn_of_unfinished_step(self.step)
             has_failed = waits = False
@@ -290,7 +307,7 @@ class Session:
             self._ctrl_c.close()
             self._timer.cancel()
             self._snapshots.close()
-            self._signals.close()
+            self.signals.close()
 
 
 class _Updates:

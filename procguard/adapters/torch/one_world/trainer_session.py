@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -12,16 +13,19 @@ import torch.distributed as dist
 from torch import nn
 
 from procguard.adapters.auto.mode import Training
+from procguard.adapters.auto.trials import trials
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.model.optimizer_state import optimizers_in
 from procguard.adapters.torch.one_world.edits.schedules import Schedules
+from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings
 from procguard.adapters.torch.one_world.manager import OneWorldManager
-from procguard.adapters.torch.one_world.session import Session, checkpoint_options
+from procguard.adapters.torch.one_world.placement import Placement
+from procguard.adapters.torch.one_world.session import Session, checkpoint_options, world_ranks
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.job import JobState, Part, ScriptObjects
 from procguard.client.progress import report_progress
+from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.schedule import OVERHEAD
@@ -38,6 +42,7 @@ class TrainerSession:
 
     Args:
         parts: the loop's own position under the name ``"loop"``, and what the framework's checkpoints hold.
+        script_model: ``model`` without the wrappers that the framework adds in each call.
     """
 
     def __init__(
@@ -50,11 +55,11 @@ class TrainerSession:
         *,
         objects: ScriptObjects,
         parts: Mapping[str, Part],
-        settings: ScriptSettings,
+        settings: TrainerScriptSettings,
+        script_model: nn.Module,
         schedules: Schedules,
     ) -> None:
-        arguments = dict(training.options)
-        options = checkpoint_options(arguments)
+        install_exit_hook()
         if (ranks := TrainerSettings.read().group_world_size or 1) > 1 and not dist.is_initialized():
             raise UsageError(
                 f"the job has {ranks} ranks, but the Trainer has not joined them, so each would train its "
@@ -67,19 +72,29 @@ class TrainerSession:
         """Only then does a copy overlap with the next step. Otherwise, a snapshot is sealed immediately."""
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
         objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded, *schedules.excluded])
+        if (trial := trials.running()) is not None:
+            training.parts["trial"] = trial
         parts = {"registered": manager.registered, "schedules": schedules, **parts, **training.parts}
         state = JobState(model, self._optimizers, objects, parts=parts)
         settings.add_training(state.model.model, state.model.optimizer)
+        group = world_ranks()
+        # With ``auto_find_batch_size``, one training begins several times.
+        placement = None if training.number else Placement(training, settings, script_model, group)
+        arguments = training.options
+        options = checkpoint_options(arguments)
         self._session = Session(
             options,
             state,
             settings,
+            ranks=group,
             earlier_steps=training.earlier_steps,
             needs_every_rank=True,
             overhead=TRAINER_OVERHEAD,
             **arguments,
         )
         patches.push(self._exit)
+        if placement is not None:
+            placement.record(self._session)
         manager.attach(self._session)
         training.steps = self._session.step
 
@@ -87,6 +102,11 @@ class TrainerSession:
     def is_resuming(self) -> bool:
         """Whether a state was loaded, and the loop has not yet returned to its position."""
         return self._session.is_resuming
+
+    @property
+    def script_handlers(self) -> dict[int, Any]:
+        """The signal handlers that run after a stop. See ``StopSignals``."""
+        return self._session.signals.script_handlers
 
     @contextmanager
     def repeating_hooks(self) -> Iterator[None]:
@@ -129,11 +149,20 @@ class TrainerSession:
             self._session.close_after_error()
 
 
+class _Wrapper(partial[Any]):
+    """A wrapped function. A copy or a pickle of its owner gets the original one."""
+
+    @property
+    def __wrapped__(self) -> Any:
+        return self.args[-1]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, ((self.__wrapped__,), 0)  # loads without ProcGuard
+
+
 def wrap(patches: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Until ``patches`` closes, call ``wrapper(original, ...)`` in place of a function of one object."""
-    original = getattr(owner, name)
-    replacement = partial(wrapper, original)
-    replacement.__wrapped__ = original  # type: ignore[attr-defined]
+    replacement = _Wrapper(wrapper, getattr(owner, name))
     patches.enter_context(replaced(vars(owner), {name: replacement}))
 
 

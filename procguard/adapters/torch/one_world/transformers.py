@@ -10,7 +10,7 @@ from typing import Any
 
 from procguard.adapters.auto.mode import Training
 from procguard.adapters.torch.one_world.edits.arguments import TRANSFORMERS_TERMS
-from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings, describe_base_model
+from procguard.adapters.torch.one_world.edits.settings import InitialModel, TrainerScriptSettings
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
 from procguard.adapters.torch.one_world.trainer_session import (
     wrap,
@@ -42,7 +42,7 @@ def follow(train: Method, trainer: Any, training: Training | None, *args: Any, *
     def run_loop(original: Method, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as patches:
             assert training is not None
-            settings = TrainerScriptSettings(TRANSFORMERS_TERMS, trainer.args.world_size, base_model)
+            settings = TrainerScriptSettings(TRANSFORMERS_TERMS, trainer.args.world_size, model)
             loop_class(trainer, training, manager, patches, settings)
             return original(*args, **kwargs)
 
@@ -51,7 +51,7 @@ def follow(train: Method, trainer: Any, training: Training | None, *args: Any, *
         if training is None:
             return train(trainer, *args, **kwargs)
         loop_class = _loop_class(trainer)
-        base_model = describe_base_model(trainer.model)  # before the Trainer loads or shards the weights
+        model = InitialModel.of(trainer.model)
         path = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
         wrap(patches, trainer, "_inner_training_loop", run_loop)
         return train(trainer, _unless_incomplete(path, trainer.args.output_dir), *args[1:], **kwargs)

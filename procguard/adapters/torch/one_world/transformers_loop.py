@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypedDict
 
 from procguard.adapters.auto.mode import Training
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch.model.optimizer_state import optimizers_in
 from procguard.adapters.torch.one_world.edits.arguments import transformers_arguments
 from procguard.adapters.torch.one_world.edits.schedules import Schedules
@@ -21,6 +22,7 @@ from procguard.adapters.torch.one_world.trainer_session import (
     with_progress,
     wrap,
 )
+from procguard.adapters.torch.one_world.transformers_best_model import load_best_model
 from procguard.adapters.torch.one_world.versions import Versions
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
@@ -119,6 +121,7 @@ class Loop:
         "_inner_training_loop",
         "_load_optimizer_and_scheduler",
         "_load_rng_state",
+        "_load_best_model",
         "_evaluate",
         "_train_batch_size",
         "get_batch_samples",
@@ -147,6 +150,7 @@ class Loop:
         self._position, self._listening = DataPosition(report_progress), patches.enter_context(ExitStack())
         self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
         self._skipped = 0
+        self._script_model = trainer.model
         self._accumulation: int = trainer.args.gradient_accumulation_steps
         """The script's value, from which the Trainer derives its number of steps."""
         self._loader: Any = None
@@ -170,6 +174,7 @@ class Loop:
         wrap(patches, handler, "on_step_begin", self._begin_step)
         wrap(patches, handler, "on_pre_optimizer_step", self._begin_update)
         wrap(patches, handler, "on_prediction_step", with_progress)
+        wrap(patches, trainer, "_load_best_model", self._load_best_model)
 
     def _load_own_checkpoint(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._record_optimization()
@@ -201,6 +206,7 @@ class Loop:
             objects=ScriptObjects(self._roots, excluded, data=("data_collator",), always=always),
             parts=self._parts(),
             settings=self._settings,
+            script_model=self._script_model,
             schedules=Schedules([self._roots()["scheduler"]], length=str(self._max_steps)),
         )
         self._step = trainer.state.global_step
@@ -363,3 +369,11 @@ class Loop:
         self._position.is_finished = True
         self._end_step()
         self._session.close()
+        if self._training.has_successor and not self._has_fetched:
+            # The Trainer would now delete the checkpoints of a later training in the same ``output_dir``.
+            self._patches.enter_context(replaced(vars(self._trainer.args), {"save_total_limit": None}))
+
+    def _load_best_model(self, original: Method) -> Any:
+        return load_best_model(
+            original, self._trainer, self._training.directory, was_complete=not self._has_fetched
+        )

@@ -201,6 +201,8 @@ def is_defined_by_script(owner: Any, key: str) -> bool:
 def _may_hide_state(value: Any) -> bool:
     """A function or a value that can be hashed, such as a date, can only be replaced, which is visible."""
     kind: Any = type(value)
+    if objects.library_of(kind) == "procguard":
+        return False
     is_immutable = kind.__hash__ not in (None, object.__hash__) and kind.__eq__ is not object.__eq__
     is_code = hasattr(value, "__name__") if kind.__module__ in ("builtins", "abc") else False
     is_running = hasattr(kind, "__next__")

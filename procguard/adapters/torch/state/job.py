@@ -72,6 +72,10 @@ class ScriptObjects:
     data: Collection[str] = ()
     always: Sequence[tuple[Any, str]] = ()
     is_cautious: bool = False
+    is_restored: bool = True
+    """If False, a resume leaves the attributes and the ``requires_grad`` flags to the script."""
+    after_load: Callable[[], None] = lambda: None
+    """Called whenever the attributes have been restored, so that the front end can correct some."""
 
 
 class JobState:
@@ -110,13 +114,15 @@ class JobState:
         self.model.loaded_in_place = {("state", name) for name in (ENGINE_KEY, *modules)}
         self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
+        self._trainable = Trainable(module)
         self._parts: dict[str, Part] = {
             "optimizers": others,
             "loose_parameters": self._loose_parameters(named),
-            "trainable": Trainable(module),
+            "trainable": self._trainable,
             "attributes": self._attributes,
             **(parts or {}),
         }
+        self._script = objects
         self._loaded: AttributesRecord | None = None
         self._lost: list[str] = []
         self._lost_attributes: list[str] = []
@@ -230,7 +236,7 @@ class JobState:
 
     def load(self, state: dict[str, Any], saved: dict[str, Any], step: int) -> None:
         """Apply the results of ``ModelState.read`` and ``read``. ``finish_loading`` completes this."""
-        records = state["parts"]
+        records = state["parts"] if self._script.is_restored else _declared_part(state["parts"])
         if "ddp" in records:
             self._ddp.load(records["ddp"])
         self.model.load_model(state)
@@ -242,7 +248,24 @@ class JobState:
         self._lost = [each for name, names in lost.items() if name != "attributes" for each in names]
         self._loaded = records.get("attributes")
         self._lost_attributes = lost.get("attributes", [])
+        self._script.after_load()
         rng.restore_generators(state["rng"], step)
+
+    def _name_restored(self, record: AttributesRecord) -> None:
+        names = [
+            join(path, key)
+            for path, members in record["members"].items()
+            for key in members
+            if _is_discovered(path) and key != "training" and join(path, key) not in self._lost_attributes
+        ]
+        if self._trainable.has_changed:
+            names.append("requires_grad")
+        if names:
+            _log.warning(
+                "Resuming also restores these attributes: %s. If the script rebuilds them itself, pass "
+                "restore_attributes=False to Checkpointer",
+                _listed(names),
+            )
 
     def finish_loading(self, *, has_replayed: bool) -> None:
         """Name what could not be restored. A replay of the data may have changed the script's objects."""
@@ -252,6 +275,9 @@ class JobState:
         if has_replayed or self._attributes.has_other_iterated_state(record):
             with rng.preserved():
                 self._lost_attributes = self._attributes.apply(record, iterated=True)
+            self._script.after_load()
+        if self._script.is_cautious:
+            self._name_restored(record)
         if lost := [*self._lost_attributes, *self._lost]:
             _log.warning(
                 "These attributes had changed during training, and cannot be restored: %s. If training "
@@ -260,13 +286,29 @@ class JobState:
                 "state_dict() and load_state_dict()",
                 _listed(lost),
             )
-        if unexamined := self._attributes.unexamined(record):
+        if self._script.is_restored and (unexamined := self._attributes.unexamined(record)):
             _log.warning(
                 "ProcGuard cannot see whether training changes these attributes, and has left them as the "
                 "script created them: %s. If one of them holds training state, give its owner state_dict() "
                 "and load_state_dict()",
                 _listed(unexamined),
             )
+
+
+def _is_discovered(path: str) -> bool:
+    """Return whether an object is the script's, not a part of DDP or of an optimizer's wrapper."""
+    return path.startswith(("model", "optimizer ", "state["))
+
+
+def _declared_part(records: dict[str, Any]) -> dict[str, Any]:
+    """Drop what discovery has found in the script's modules and optimizers."""
+    kept = {name: record for name, record in records.items() if name != "trainable"}
+    if "attributes" in kept:
+        kept["attributes"] = {
+            field: {path: value for path, value in by_path.items() if not _is_discovered(path)}
+            for field, by_path in kept["attributes"].items()
+        }
+    return kept
 
 
 def _checked(name: str, record: Any, kind: Any) -> Any:

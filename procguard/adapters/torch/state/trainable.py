@@ -25,6 +25,10 @@ class Trainable:
         self._initial = [each.requires_grad for each in self._parameters]
         self._changed: set[int] = set()
 
+    @property
+    def has_changed(self) -> bool:
+        return bool(self._changed)
+
     def save(self) -> TrainableRecord:
         flags = zip(self._parameters, self._initial, strict=True)
         self._changed.update(id(each) for each, initial in flags if each.requires_grad != initial)

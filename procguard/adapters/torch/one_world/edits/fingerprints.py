@@ -54,7 +54,7 @@ class BaseModel(msgspec.Struct):
         frozen = [name for name, each in weights.items() if not each.requires_grad]
         names = frozen or list(weights)
         checksums = {}
-        for name in _spread([name for name in names if weights[name].dim() > 1] or names, TENSORS_MAX):
+        for name in spread([name for name in names if weights[name].dim() > 1] or names, TENSORS_MAX):
             tensors = _plain_tensors(weights[name])
             layout = name, [(each.dtype, each.shape) for each in tensors]
             checksums[zlib.crc32(repr(layout).encode())] = sample_checksum(tensors)
@@ -93,10 +93,10 @@ def describe_dataset(dataset: Any) -> str:
     if type(dataset) is Subset:  # the check of a resume reports other indices
         return f"{len(dataset)} of {describe_dataset(dataset.dataset)}"
     if type(dataset) in (list, tuple, TensorDataset):
-        samples = [dataset[index] for index in _spread(range(len(dataset)), SAMPLES_MAX)]
-    elif _is_arrow_dataset(dataset):
+        samples = [dataset[index] for index in spread(range(len(dataset)), SAMPLES_MAX)]
+    elif is_arrow_dataset(dataset):
         table = dataset.data
-        samples = [table.slice(index, 1).to_pydict() for index in _spread(range(len(table)), SAMPLES_MAX)]
+        samples = [table.slice(index, 1).to_pydict() for index in spread(range(len(table)), SAMPLES_MAX)]
     else:
         return f"{len(dataset)} samples"
     leaves = internals.tree_leaves([dict(each) if isinstance(each, Mapping) else each for each in samples])
@@ -108,10 +108,10 @@ def describe_dataset(dataset: Any) -> str:
     return f"{len(dataset)} samples with checksum {checksum % 2**32:08x}"
 
 
-def _is_arrow_dataset(dataset: Any) -> bool:
+def is_arrow_dataset(dataset: Any) -> bool:
     return isinstance(dataset, getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ()))
 
 
-def _spread(items: Sequence[Any], limit: int) -> list[Any]:
+def spread(items: Sequence[Any], limit: int) -> list[Any]:
     count = min(limit, len(items))
     return [items[index * len(items) // count] for index in range(count)]

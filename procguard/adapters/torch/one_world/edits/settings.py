@@ -7,19 +7,26 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from torch import nn
 
-from procguard.adapters.torch.checkpointing.settings import ScriptSettings
+from procguard.adapters.auto.matching import TRIAL
+from procguard.adapters.torch.checkpointing.settings import DATA_SEED, ScriptSettings
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.one_world.edits.fingerprints import BaseModel, describe_dataset
 from procguard.adapters.torch.one_world.edits.schedules import STOCK_FUNCTION, stock_functions
+from procguard.adapters.torch.one_world.edits.traits import STRUCTURE, model_traits, selection_of
+from procguard.snapshots.trainings import Identity
 from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
 
 BASE_MODEL, RANKS = "the base model", "the number of ranks"
+OPTIMIZERS = "the optimizer's class"
+LENGTHS = ("max_epochs", "max_steps", "num_train_epochs")
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -35,19 +42,34 @@ class Terms:
     """The framework's names for the settings of its optimizer and scheduler."""
 
 
+class InitialModel(NamedTuple):
+    """A model as the script has built it, before the framework loads or shards it."""
+
+    base_model: str | None
+    traits: dict[str, str]
+
+    @classmethod
+    def of(cls, model: nn.Module) -> InitialModel:
+        return cls(describe_base_model(model), _unless_unusual(partial(model_traits, model)) or {})
+
+
 class TrainerScriptSettings(ScriptSettings):
     """Add everything before the framework loads a checkpoint of its own, which is not an edit."""
 
-    def __init__(self, terms: Terms, ranks: int, base_model: str | None) -> None:
+    def __init__(self, terms: Terms, ranks: int, model: InitialModel) -> None:
         super().__init__()
         self._terms = terms
         self.add(RANKS, lambda: {RANKS: ranks})
-        if base_model is not None:
-            self._own[BASE_MODEL] = base_model  # it has no live value, because the checkpoint replaces it
+        self._model_traits = model.traits
+        self._other_traits: dict[str, str] = {}
+        """What counts for the identity, but not for the message about edits."""
+        if model.base_model is not None:  # it has no live value, because the checkpoint replaces it
+            self._own[BASE_MODEL] = model.base_model
 
     def add_optimization(self, optimizers: Sequence[Any], schedulers: Sequence[Any]) -> None:
         with_groups = [each for each in optimizers if hasattr(each, "param_groups")]
         self.add_optimizer("the optimizer", OptimizerList(with_groups))
+        self._other_traits[OPTIMIZERS] = " and ".join(type(optimizer).__name__ for optimizer in optimizers)
         for index, scheduler in enumerate(schedulers):
             name = f"scheduler {index}" if index else "the scheduler"
             self.add_scheduler(name, scheduler)
@@ -56,6 +78,40 @@ class TrainerScriptSettings(ScriptSettings):
     def add_dataset(self, name: str, dataset: Any) -> None:
         if (description := _unless_unusual(partial(describe_dataset, dataset))) is not None:
             self.add(name, lambda: {name: description})
+        self.add_selection(name, dataset)
+
+    def add_selection(self, name: str, source: Any) -> None:
+        """Record which samples a dataset or sampler holds."""
+        if (selection := _unless_unusual(partial(selection_of, source))) is not None:
+            self._other_traits[f"the samples of {name}"] = selection
+
+    def identity(self, trial: str | None, *, is_model_new: bool) -> Identity:
+        """Return what tells this training from others. A model that has been trained holds state instead."""
+        settings = self._own | self._other_traits
+        if is_model_new:
+            settings |= self._model_traits
+        else:
+            settings.pop(BASE_MODEL, None)
+        if trial is not None:
+            settings[TRIAL] = trial
+        essential = [TRIAL, STRUCTURE, OPTIMIZERS, *self._readers["the optimizer"]()]
+        arguments = {name for name in self._readers["arguments"]() if "hparams." not in name} - {DATA_SEED}
+        lengths = {settings.get(name) for name in LENGTHS}  # a module may keep a copy for its schedule
+        adjustable = [
+            name
+            for name, value in settings.items()
+            if name in arguments or "scheduler" in name or value in lengths
+        ]
+        return Identity(settings, essential, adjustable, int(self._own[RANKS]))
+
+    def differences(self, own: Identity, stored: Identity) -> list[str]:
+        """Return the settings that both identities have, with different values."""
+        names = [name for name, value in own.settings.items() if stored.settings.get(name, value) != value]
+        if BASE_MODEL in names and not self._differs(BASE_MODEL, stored.settings[BASE_MODEL]):
+            names.remove(BASE_MODEL)
+        if (TRIAL in own.settings) != (TRIAL in stored.settings):
+            names.append(TRIAL)
+        return names
 
     def _differs(self, name: str, saved: str) -> bool:
         if name == BASE_MODEL:
@@ -113,7 +169,7 @@ def _decoded(base_model: str) -> BaseModel:
     return msgspec.json.decode(base_model, type=resolved(BaseModel))
 
 
-def _unless_unusual(describe: Callable[[], str]) -> str | None:
+def _unless_unusual(describe: Callable[[], T]) -> T | None:
     try:
         return describe()
     except Exception:  # noqa: BLE001  # an unusual tensor or dataset must not end a healthy job

@@ -1,7 +1,8 @@
 """Decides what one rank does when its weights become NaN. Does no I/O.
 
-The job goes back once, which undoes a transient fault. A NaN that returns in the repeated steps is the
-script's own, so training continues as it would under torchrun.
+The script gets a few steps to repair the weights itself. Then the job goes back once, which undoes a
+transient fault. A NaN that returns in the repeated steps is the script's own, so training continues as it
+would under torchrun.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import NamedTuple
 
 FILE = ".procguard-nan"
 """Holds the latest ``Incident``, so that it outlasts the workers and their nodes."""
+REPAIR_STEPS = 5
 
 
 class Incident(NamedTuple):
@@ -37,11 +39,13 @@ class NanRules:
 
     Attributes:
         accepted: set while training continues with NaN weights.
+        pending: set while the script may still repair the weights. No state may be saved then.
     """
 
     def __init__(self, step: int, earlier: Incident | None, *, starts_with_nan: bool = False) -> None:
         self._finite_step, self._earlier = step, earlier
         self.accepted: Continue | None = None
+        self.pending: Incident | None = None
         if starts_with_nan and earlier is not None and earlier.step <= step:
             self._accept(earlier, "before the step that the job has resumed from")
 
@@ -51,11 +55,20 @@ class NanRules:
 
     def found_finite(self, step: int) -> None:
         self._finite_step, self.accepted = step, None
+        self.pending = None
+
+    def awaits_repair(self, incident: Incident, step: int, *, is_last: bool) -> bool:
+        """Return whether to postpone ``GoBack`` after ``step``. ``is_last`` means that no step follows."""
+        is_waiting = not is_last and step < incident.step + REPAIR_STEPS
+        self.pending = incident if is_waiting else None
+        return is_waiting
 
     def found_nan(self, step: int, *, has_saved_state: bool, is_sampled: bool) -> GoBack | Continue | None:
         """With ``is_sampled``, the NaN is so widespread that an earlier attempt would have seen it too."""
         if self.accepted is not None:
             return None
+        if self.pending is not None:
+            return GoBack(self.pending)
         incident = Incident(self._finite_step, step)
         is_new = is_sampled and self.is_suspect(step + 1)
         if self.is_suspect(step) and not is_new:

@@ -1,7 +1,7 @@
 """Keeps NaN weights out of the snapshots, and has the job go back to the newest one.
 
-A rank that finds a NaN stops before it saves, as if it had crashed. So the check needs no collective, and it
-also works after the last step.
+A rank that finds a NaN saves nothing, and stops after a few steps, as if it had crashed. So the check needs
+no collective, and it also works after the last step.
 """
 
 from __future__ import annotations
@@ -51,21 +51,25 @@ class NanWatch:
         self._has_saved_state |= self._snapshots.just_saved is not None
         if self.rules.accepted is None:
             self._scan.sample(step)
-            if (first := self._scan.sampled_nan()) is not None or self.rules.is_suspect(step):
+            first = self._scan.sampled_nan()
+            if first is not None or self.rules.pending is not None or self.rules.is_suspect(step):
                 self.may_save(step, first)
 
-    def may_save(self, step: int, first_nan: int | None = None) -> bool:
+    def may_save(self, step: int, first_nan: int | None = None, *, is_last: bool = False) -> bool:
         """Read all weights. Does not return if the job goes back.
 
-        Returns False once for a new infinity, which turns into NaN in the next step unless it is a mask.
+        Returns False while the script may repair a NaN, which it cannot after the last step. Also returns
+        False once for a new infinity, which turns into NaN in the next step unless it is a mask.
         """
-        if step == self._checked[0] or self._has_resumed_with_nan:
+        is_overdue = is_last and self.rules.pending is not None
+        if (step == self._checked[0] and not is_overdue) or self._has_resumed_with_nan:
             return self._checked[1]
         finding = self._scan.read_all()
         self._checked = step, finding.has_nan or not finding.has_new_infinity
         if finding.has_nan:
             first_nan = first_nan or self._scan.sampled_nan()
-            self._found_nan(first_nan or step, is_sampled=first_nan is not None)
+            self._found_nan(step, first_nan, is_last=is_last)
+            self._checked = step, self.rules.pending is None
         elif not finding.has_new_infinity:
             if self.rules.accepted is not None:  # the script has repaired its weights
                 self._snapshots.console.withdraw(self._topic)
@@ -77,17 +81,21 @@ class NanWatch:
         if self.rules.accepted is not None:
             self._snapshots.console.update(self._topic, self._warning())
 
-    def _found_nan(self, step: int, *, is_sampled: bool) -> None:
+    def _found_nan(self, step: int, first_sampled: int | None, *, is_last: bool) -> None:
         snapshots = self._snapshots
         has_saved_state = self._has_saved_state or snapshots.just_saved is not None
-        effect = self.rules.found_nan(step, has_saved_state=has_saved_state, is_sampled=is_sampled)
+        effect = self.rules.found_nan(
+            first_sampled or step, has_saved_state=has_saved_state, is_sampled=first_sampled is not None
+        )
         if effect is None:
+            return
+        if isinstance(effect, GoBack) and self.rules.awaits_repair(effect.incident, step, is_last=is_last):
             return
         with suppress(OSError):  # --stalled-restarts then limits the attempts
             snapshots.directory.storage.put(FILE, msgspec.json.encode(effect.incident))
         if isinstance(effect, GoBack):
             self.rules.not_restarted(
-                effect.incident, snapshots.request_restart(f"{NAN_CAUSE} at step {step}")
+                effect.incident, snapshots.request_restart(f"{NAN_CAUSE} at step {effect.incident.step}")
             )
         with pause_progress("checkpoint"):
             snapshots.write_newest()

@@ -6,13 +6,13 @@ import atexit
 import logging
 import os
 import socket
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
+from procguard.adapters.torch.checkpointing.at_exit import finish_at_exit
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
 from procguard.adapters.torch.checkpointing.resume import report_rollback
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
@@ -22,6 +22,7 @@ from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.progress import set_hang_timeout
+from procguard.client.script_exit import script_exit
 from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
@@ -80,6 +81,7 @@ class ManagerCheckpoints:
         """The step that this replica had reached. The first commit shows whether a peer still had it."""
         if not self.snapshots.outlives_process:
             self.ctrl_c.install()
+        script_exit.watch()
         atexit.register(self._at_exit)
         if joined.progress_timeout is not None or not manager.has_peers:  # without peers, None is the default
             set_hang_timeout(self, max(joined.timeout.total_seconds(), joined.progress_timeout_s))
@@ -188,7 +190,7 @@ class ManagerCheckpoints:
 
     def _at_exit(self) -> None:
         if os.getpid() == self._pid:
-            self.finish(has_failed=hasattr(sys, "last_value"), waits=False)
+            finish_at_exit(partial(self.finish, waits=False), "manager.shutdown()")
 
     def _on_peer_exit(self, notice: object) -> None:
         self._has_lost_peer = True

@@ -464,9 +464,11 @@ class TrainingManager(Manager):
             except ProcGuardError:
                 super().shutdown(wait=False)
                 raise
-        super().shutdown(wait, finished=finished)
         if stops:
+            with suppress(SystemExit):  # from the script's own signal handler
+                super().shutdown(wait, finished=finished)
             raise SystemExit(STOPPED)
+        super().shutdown(wait, finished=finished)
         if self._checkpoints and reason is not LeaveReason.FAILED:
             self._checkpoints.ctrl_c.raise_if_pending()
 

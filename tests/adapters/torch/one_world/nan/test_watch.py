@@ -84,6 +84,18 @@ def test_a_nan_in_the_first_step_after_a_resume_goes_back_to_the_resumed_state(t
     assert train(tmp_path / "run", {}) == (5, train(tmp_path / "healthy", {})[1])
 
 
+@pytest.mark.parametrize("buffers", [0, 2])
+def test_a_nan_that_the_script_repairs_is_neither_a_fault_nor_saved(tmp_path, launcher, buffers):
+    model = nn.Linear(4, 4)
+    options = {"checkpoint_every": 1, "keep_checkpoints": 20, "snapshot_buffers": buffers}
+    with Checkpointer(tmp_path, model, torch.optim.SGD(model.parameters()), **options) as saver:
+        for step in range(1, 13):
+            nn.init.constant_(model.weight, torch.nan if step in (5, 6, 7) else step)
+            saver.end_step()
+    assert saver.step == 12 and not launcher.reasons and not any(launcher.warnings.values())
+    assert {5, 6, 7}.isdisjoint(CheckpointDirectory(tmp_path).steps())
+
+
 def test_a_nan_at_a_later_step_is_another_fault(tmp_path, launcher):
     for step in (5, 7, 12):
         train(tmp_path, {step: torch.nan}, 100)

@@ -1,0 +1,76 @@
+"""Follows the running trial of an Optuna study, whose parameters identify its trainings."""
+
+from __future__ import annotations
+
+import json
+from functools import wraps
+from hashlib import sha256
+from typing import Any, TypedDict
+
+
+class ReportsRecord(TypedDict):
+    by_step: dict[int, float]
+
+
+class FollowedTrial:
+    """Also saves the values that the trial has reported, because pruners compare later trials with them."""
+
+    record_type = ReportsRecord
+
+    def __init__(self, trial: Any) -> None:
+        self.trial = trial
+        self.reported: dict[int, float] = {}
+
+    def is_running(self) -> bool:
+        return not self.trial.study.get_trials(deepcopy=False)[self.trial.number].state.is_finished()
+
+    def digest(self) -> str:
+        parameters = json.dumps(self.trial.params, sort_keys=True, default=_name_of)
+        return sha256(parameters.encode()).hexdigest()[:16]
+
+    def save(self) -> ReportsRecord:
+        return ReportsRecord(by_step=dict(self.reported))
+
+    def load(self, record: ReportsRecord) -> list[str]:
+        for step, value in record["by_step"].items():
+            if step not in self.reported:
+                self.trial.report(value, step)
+        return []
+
+
+def _name_of(choice: Any) -> str:
+    """Name a categorical choice that JSON cannot hold, without its address."""
+    return str(choice).partition(" at 0x")[0]
+
+
+class Trials:
+    def __init__(self) -> None:
+        self._latest: FollowedTrial | None = None
+
+    def running(self) -> FollowedTrial | None:
+        try:
+            return self._latest if self._latest is not None and self._latest.is_running() else None
+        except Exception:  # noqa: BLE001  # the script may have deleted the study or its storage
+            return None
+
+    def patch(self, module: Any) -> None:
+        """``module`` is ``optuna.trial``."""
+        original_initialize = module.Trial.__init__
+        original_report = module.Trial.report
+
+        @wraps(original_initialize)
+        def initialize(trial: Any, *args: Any, **kwargs: Any) -> None:
+            original_initialize(trial, *args, **kwargs)
+            self._latest = FollowedTrial(trial)
+
+        @wraps(original_report)
+        def report(trial: Any, value: float, step: int) -> None:
+            original_report(trial, value, step)
+            if self._latest is not None and self._latest.trial is trial:
+                self._latest.reported.setdefault(int(step), float(value))
+
+        module.Trial.__init__ = initialize
+        module.Trial.report = report
+
+
+trials = Trials()

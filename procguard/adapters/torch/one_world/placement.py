@@ -1,0 +1,68 @@
+"""Has all ranks agree on the directory of a trainer's call, once its settings are known."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from torch import nn
+
+from procguard.adapters.auto.catalog import Place
+from procguard.adapters.auto.mode import Training
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.one_world.early_exit import this_process
+from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings
+from procguard.adapters.torch.one_world.session import Session
+from procguard.snapshots.server.client import announce_directory
+from procguard.snapshots.trainings import directory_of
+
+SUPERSEDED_MAX = 8
+"""Only the last few trainings before this one can still have snapshots in memory."""
+
+
+class Placement:
+    """The constructor is a collective call, and sets the ``number`` of ``training``."""
+
+    def __init__(
+        self, training: Training, settings: TrainerScriptSettings, model: nn.Module, ranks: RankGroup
+    ) -> None:
+        self._training = training
+        self._is_first_rank = ranks.rank == 0
+        trial = training.parts.get("trial")
+        is_same_model = training.catalog.note_model(model)
+        self._identity = settings.identity(trial.digest() if trial else None, is_model_new=not is_same_model)
+        self._identity.launch, _ = this_process()
+
+        def find() -> Place | None:
+            if not self._is_first_rank:
+                return None
+            return training.catalog.find(
+                self._identity,
+                partial(settings.differences, self._identity),
+                previous=training.previous,
+                may_retry=training.follows_error and is_same_model,
+            )
+
+        self._place = Place(*ranks.gather(ranks.run_on_all_ranks(find))[0])
+        self._apply(self._place)
+
+    def _apply(self, place: Place) -> None:
+        training = self._training
+        training.number = place.number
+        training.has_successor = place.has_successor
+        if place.number == training.previous:  # the script retries it
+            training.earlier_steps = place.earlier_steps
+            return
+        training.earlier_steps = max(training.earlier_steps, place.earlier_steps)
+        passed = range(max(training.previous, 1), place.number)
+        numbers = {*passed[:1], *passed[-SUPERSEDED_MAX:]}
+        superseded = [directory_of(training.catalog.directory, number) for number in sorted(numbers)]
+        announce_directory(training.directory, superseded)
+
+    def record(self, session: Session) -> None:
+        """Call once ``session`` has claimed the directory. A job that it rejects must change nothing."""
+        training = self._training
+        if self._place.warning:
+            session.warn("first training", self._place.warning)
+        if self._is_first_rank and training.number != training.previous:
+            self._identity.earlier_steps = training.earlier_steps
+            training.catalog.record(training.number, self._identity, has_resumed=session.is_resuming)

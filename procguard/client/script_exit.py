@@ -1,0 +1,84 @@
+"""Determines how the script has ended, for the exit handlers of all front ends.
+
+Python does not pass the exit status to exit handlers, but three facts decide it. An uncaught exception is in
+``sys.last_value``. A script that has run to its end has returned from its outermost frame. Any other script
+has raised ``SystemExit``, whose status is known if it came from ``sys.exit``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import dis
+import enum
+import sys
+import threading
+from types import FrameType
+from typing import Any
+
+from procguard.hook.exit_calls import EXIT_FUNCTIONS, ExitFunction
+
+
+class Ending(enum.Enum):
+    SUCCESS = enum.auto()
+    FAILURE = enum.auto()
+    UNKNOWN = enum.auto()
+    """As after ``raise SystemExit(status)``. Only the launcher sees that status."""
+
+
+class ScriptExit:
+    def __init__(self) -> None:
+        self._outermost: FrameType | None = None
+        self._has_returned = False
+        self._exit_functions: list[Any] = []
+
+    def watch(self) -> None:
+        """Call while the script runs, before training."""
+        if self._outermost is None:
+            atexit.register(self._read_frame)
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        while frame is not None:
+            self._outermost = frame
+            frame = frame.f_back
+        self._exit_functions = [
+            _wrapped(module, name) for module, name in EXIT_FUNCTIONS if hasattr(module, name)
+        ]
+        for function in self._exit_functions:
+            function.requested_success = None  # the script has caught any earlier exit
+
+    def ending(self) -> Ending:
+        """Return how the script has ended. Call only from an exit handler."""
+        self._read_frame()
+        if hasattr(sys, "last_value"):
+            return Ending.FAILURE
+        if self._has_returned:
+            return Ending.SUCCESS
+        requests = {function.requested_success for function in self._exit_functions}
+        if False in requests:
+            return Ending.FAILURE
+        return Ending.SUCCESS if True in requests else Ending.UNKNOWN
+
+    def _read_frame(self) -> None:
+        """Also release the frame, which would keep the script's globals from being finalized."""
+        if (frame := self._outermost) is not None:
+            self._has_returned = dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_")
+            self._outermost = None
+
+
+def _wrapped(module: Any, name: str) -> Any:
+    """Return an exit function's wrapper. The launcher's hook may have installed one, from its own copy."""
+    if not hasattr(getattr(module, name), "requested_success"):
+        setattr(module, name, ExitFunction(module, name))
+    return getattr(module, name)
+
+
+def replace_exit_status(status: int) -> None:
+    """From an exit handler, make the process exit with ``status``.
+
+    Unlike ``os._exit``, this takes effect only after Python has run the other handlers and closed its files.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(status), None)
+
+
+script_exit = ScriptExit()

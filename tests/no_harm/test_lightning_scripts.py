@@ -1,0 +1,115 @@
+"""Under ``--auto-prepare``, a Lightning script keeps its signal handlers, its files and its freedoms."""
+
+from __future__ import annotations
+
+import copy
+import pickle  # noqa: TID251  # scripts pickle their trainers
+import shutil
+import signal
+import sys
+
+import pytest
+
+pytest.importorskip("lightning")
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from torch.utils.data import DataLoader
+
+from tests.harness.auto_prepare import auto_prepared
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+
+    def training_step(self, batch):
+        loss = (self.weight * batch).square().mean()
+        self.log("loss", loss, on_step=False, on_epoch=True)
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+
+def fit(module, directory, epochs=1, **arguments):
+    defaults = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    with auto_prepared(directory):
+        trainer = lightning.Trainer(accelerator="cpu", max_epochs=epochs, **defaults | arguments)
+        trainer.fit(module, DataLoader(torch.ones(4)))
+    return module
+
+
+class Copies(Module):
+    def on_fit_start(self):
+        for duplicate in copy.deepcopy(self.trainer), pickle.loads(pickle.dumps(self.trainer)):
+            assert duplicate.fit_loop.setup_data.__self__ is duplicate.fit_loop
+
+    def on_train_end(self):
+        duplicate = copy.deepcopy(self.trainer.precision_plugin)
+        assert duplicate._after_closure.__self__ is duplicate
+
+
+def test_a_copy_of_the_trainer_has_none_of_the_wrappers(tmp_path):
+    assert fit(Copies(), tmp_path).weight.item() == pytest.approx(0.9**4)
+
+
+def test_a_module_without_an_optimizer_is_resumed(tmp_path):
+    class Counts(Module):
+        def training_step(self, batch):
+            self.weight.data += 1
+            calls.append(self.current_epoch)
+
+        def configure_optimizers(self):
+            return None
+
+    calls = []
+    assert [fit(Counts(), tmp_path, epochs).weight.item() for epochs in (1, 2)] == [5, 9]
+    assert calls == [0] * 4 + [1] * 4
+
+
+def test_the_scripts_handler_runs_after_the_checkpoint_of_a_stop(tmp_path):
+    class Preempted(Module):
+        def on_train_batch_start(self, batch, index):
+            if index == 1:
+                signal.raise_signal(signal.SIGTERM)
+
+    def handler(*_):
+        found.extend(path.name for path in tmp_path.glob("step-*"))
+        sys.exit(0)
+
+    found = []
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(SystemExit, match="143"):
+            fit(Preempted(), tmp_path)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert found == ["step-000000002.dcp"]
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_only_the_job_itself_continues_its_models_and_logs(tmp_path, is_copy):
+    def train(run, models, epochs):
+        best = ModelCheckpoint(output / models, monitor="loss", save_last=True)
+        fit(
+            Module(),
+            tmp_path / run,
+            epochs,
+            callbacks=[best],
+            logger=CSVLogger(output),
+            enable_checkpointing=True,
+        )
+        return {path: path.read_bytes() for path in output.rglob("*") if path.is_file()}
+
+    output = tmp_path / "output"
+    before = train("original", "first", 2)
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    after = train("copy" if is_copy else "original", "second", 3)
+    assert (before.items() <= after.items()) == is_copy
+    assert output / ("second" if is_copy else "first") / "epoch=2-step=12.ckpt" in after
