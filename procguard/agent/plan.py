@@ -21,6 +21,7 @@ MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
 """Stands for no limit where torchrun's interfaces need a number."""
 SHUTDOWN_TIMEOUT_S = 30.0
+COMMAND_SHOWN_MAX = 200
 
 
 @dataclass
@@ -187,12 +188,14 @@ def describe_launch(
     fixed_address: Address | None,
     command: Sequence[str],
     directory: str,
+    *,
+    has_arguments: bool,
 ) -> str:
     """Return the text that must be equal on all nodes of a job. Error messages show it.
 
     The command counts only if nothing else names the job, because a job with an ID or an address may pass
-    different arguments on each node. Only its digest appears, because an argument may be a secret. The
-    address's host is left out, because nodes may know it by different names.
+    different arguments on each node. An argument may be a secret, so a command that has any appears only as
+    a digest. The address's host is left out, because nodes may know it by different names.
     """
     parts = [options]
     parts += [f"port {fixed_address.port}"] if fixed_address else []
@@ -201,7 +204,8 @@ def describe_launch(
     if fixed_address and directory and not job_id:
         parts.append(f"--checkpoint-dir {directory!r}")
     if not (fixed_address or job_id):
-        parts.append(f"command #{digest(command)[:8]}")
+        shown = "" if has_arguments else f"{' '.join(command)[:COMMAND_SHOWN_MAX]!r} "
+        parts.append(f"command {shown}#{digest(command)[:8]}")
     return clipped(", ".join(parts))
 
 

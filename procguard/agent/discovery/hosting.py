@@ -63,7 +63,7 @@ DEPENDS_ON_NODE_0 = (
 
 
 def without_command(launch: str) -> str:
-    """Return a launch's description in today's form. Up to c66d7425, it also quoted the command."""
+    """Remove the quoted command from a launch's description. Up to c66d7425, it included the arguments."""
     return re.sub(r""", command (['"]).*\1 #""", ", command #", launch)
 
 

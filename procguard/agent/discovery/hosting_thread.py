@@ -347,7 +347,10 @@ class HostingThread:
             else:
                 public = self._key.public_for(record, name=digest([record.launch, record.job]))
                 newest = append_lease(directory, replace(record, key=public))
-            if newest is not None and without_command(newest.launch) == self._settings.launch:
+            if newest is not None and self._settings.launch in (
+                newest.launch,
+                without_command(newest.launch),
+            ):
                 self._key.follow(directory, newest)
         except (OSError, ValueError, UsageError) as error:
             text = getattr(error, "strerror", "") or str(error)

@@ -261,7 +261,13 @@ def _launch(plan: JobPlan, route: Route, environment: Mapping[str, str]) -> str:
     launch_id = TrainerSettings.read(environment).launch_id or ""
     master = Address(route.host, route.port) if route.host else None
     return describe_launch(
-        "no --replicas", _given_run_id(plan), launch_id, master, plan.command, plan.checkpoint_dir
+        "no --replicas",
+        _given_run_id(plan),
+        launch_id,
+        master,
+        plan.command,
+        plan.checkpoint_dir,
+        has_arguments=len(plan.script) != 1,
     )
 
 

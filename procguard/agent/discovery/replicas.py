@@ -56,7 +56,11 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
             record = read_lease(directory)
         except OSError:
             return None  # reported when this node tries to join
-        if record is None or without_command(record.launch) != launch or not has_finished(record.outcome):
+        if (
+            record is None
+            or without_command(record.launch) != without_command(launch)
+            or not has_finished(record.outcome)
+        ):
             return None
         if record.number != number:
             number, renewed_at = record.number, time.monotonic()
@@ -78,7 +82,9 @@ def _settings(plan: JobPlan) -> Settings:
     return Settings(
         uuid4().hex,
         socket.gethostname(),
-        describe_launch(options, job_id, launch_id, address, plan.script, directory),
+        describe_launch(
+            options, job_id, launch_id, address, plan.script, directory, has_arguments=len(plan.script) != 1
+        ),
         digest([os.getcwd(), directory, *plan.script]),
         "",
         plan.run_id,
