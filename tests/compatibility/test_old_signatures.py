@@ -50,8 +50,10 @@ REWRITTEN = """
     agent.worker_monitor agent.worker_runner cli.find_guard client.membership.connect
     client.membership.membership client.step.peer_check guard.remote.api lighthouse.roster
     process.log_rotation process.worker remote_agent.core wire.roster_messages
+    adapters.torch.checkpointing.model_state adapters.torch.loop.driver adapters.torch.loop.guesses
+    adapters.torch.repeats.checker
 """
-"""The internal modules of f66c57f3 that lost names or arguments in 13b36b59. Their paths still import."""
+"""The internal modules of f66c57f3 that lost names or arguments by c66d7425. Their paths still import."""
 INTERNAL = """
     adapters.observers.attributes adapters.observers.choice adapters.observers.ddp_state
     adapters.observers.loader_tap adapters.observers.other_loaders adapters.observers.position
