@@ -189,7 +189,7 @@ def describe_launch(
     command: Sequence[str],
     directory: str,
     *,
-    has_arguments: bool,
+    has_arguments: bool = True,
 ) -> str:
     """Return the text that must be equal on all nodes of a job. Error messages show it.
 

@@ -7,6 +7,7 @@ import pickle  # noqa: TID251  # scripts pickle their trainers
 import shutil
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -113,3 +114,23 @@ def test_only_the_job_itself_continues_its_models_and_logs(tmp_path, is_copy):
     after = train("copy" if is_copy else "original", "second", 3)
     assert (before.items() <= after.items()) == is_copy
     assert output / ("second" if is_copy else "first") / "epoch=2-step=12.ckpt" in after
+
+
+def test_a_thread_can_train(tmp_path):
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(fit, Module(), tmp_path).result().weight.item() == pytest.approx(0.9**4)
+
+
+def test_a_stop_signal_during_a_nested_training_is_not_a_success(tmp_path):
+    class Probe(Module):
+        def on_train_batch_start(self, *_):
+            signal.raise_signal(signal.SIGTERM)
+
+    class Outer(Module):
+        def on_train_epoch_end(self):
+            lightning.Trainer(accelerator="cpu", max_epochs=1, barebones=True).fit(
+                Probe(), DataLoader(torch.ones(4))
+            )
+
+    with pytest.raises(SystemExit, match="143"):
+        fit(Outer(), tmp_path, 2)

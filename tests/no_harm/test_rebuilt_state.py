@@ -97,3 +97,12 @@ def test_a_dictionary_keeps_the_edits_of_entries_that_training_has_not_changed(t
             assert model.config == {"calls": launch, "scale": launch, "loss": {"weight": launch}}
             model.config["calls"] += 1
             saver.end_step()
+
+
+def test_a_resume_names_an_entry_of_state_that_was_none_only_at_first(tmp_path, caplog):
+    for _ in range(2):
+        state = {"scaler": None, "best": None}
+        with Checkpointer(tmp_path, Layer(), state=state) as saver:
+            state["best"] = 0.5
+            saver.end_step()
+    assert "cannot be restored: state['best']." in caplog.text

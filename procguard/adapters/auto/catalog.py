@@ -28,6 +28,8 @@ class Place(NamedTuple):
     earlier_steps: int
     has_successor: bool
     """Whether an earlier process has begun a later training."""
+    is_exact: bool = False
+    """Whether the stored training has the same identity."""
     warning: str = ""
 
 
@@ -70,7 +72,9 @@ class Catalog:
                 self._log_new(number, previous + 1, differences(expected))
             elif number == 1:
                 self._overridden = [name for name in differences(expected) if name in own.essential]
-        return Place(number, earlier_steps, number < max(self._stored), warning)
+        stored = self._stored.get(number)
+        is_exact = stored is not None and not differences(stored)
+        return Place(number, earlier_steps, number < max(self._stored), is_exact, warning)
 
     def record(self, number: int, identity: Identity, *, has_resumed: bool) -> None:
         """Call once the job has claimed the training's directory."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -47,6 +48,7 @@ class Training:
         previous: the number of the training that this process has run last, or 0.
         follows_error: whether that training has raised an exception.
         number: this training's place in the catalog. It is 0 until its settings are known.
+        owns_state: whether it has completed a step, or resumed a state with exactly its own identity.
         has_successor: whether an earlier process has begun a later training.
         earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
         steps: how far this one has come.
@@ -60,6 +62,7 @@ class Training:
     follows_error: bool
     earlier_steps: int
     number: int = 0
+    owns_state: bool = False
     has_successor: bool = False
     steps: int = 0
     parts: dict[str, Any] = field(default_factory=dict)
@@ -75,6 +78,15 @@ class Training:
     def options(self) -> dict[str, Any]:
         return self.shared_options | {"checkpoint_dir": str(self.directory)}
 
+    def end_with_error(self) -> None:
+        """Make this the next training. One that has failed in its first step leaves its place to that one."""
+        if self.owns_state:
+            self.previous = self.number
+            self.follows_error = True
+            self.earlier_steps += self.steps
+        self.number = self.steps = 0
+        self.owns_state = False
+
     def continue_from(self, step: int) -> None:
         """Call this first if the framework's own count already includes ``step`` earlier steps."""
         self.earlier_steps = max(0, self.earlier_steps - step)
@@ -86,7 +98,7 @@ class ModeChoice:
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = {name: value for name, value in options.items() if value is not None}
         self._previous = self._steps = 0
-        self._is_training = self._was_interrupted = False
+        self._is_training = self._was_interrupted = self._follows_error = False
 
     @cached_property
     def directory(self) -> Location | None:
@@ -127,17 +139,26 @@ class ModeChoice:
         if self.directory is None or self._is_training:  # a callback may train a model of its own
             yield None
             return
+        if threading.current_thread() is not threading.main_thread() and self._options.get(
+            "stop_signals", True
+        ):
+            _log.warning("ProcGuard auto-prepare does not save a training outside of the main thread")
+            yield None
+            return
         # The launcher would otherwise take the updates of a learning rate finder for unprotected training.
         if not self._previous:
             announce_directory(self.directory)
-        training = Training(self._options, self._catalog, self._previous, self._was_interrupted, self._steps)
+        training = Training(self._options, self._catalog, self._previous, self._follows_error, self._steps)
         self._is_training = self._was_interrupted = True
         try:
             yield training
             self._was_interrupted = False
         finally:
             self._is_training = False
-            self._previous = training.number or self._previous
+            if self._was_interrupted:
+                training.end_with_error()
+            self._follows_error = self._was_interrupted and training.follows_error
+            self._previous = training.number or training.previous
             self._steps = max(self._steps, training.earlier_steps + training.steps)
 
     def check_at_exit(self) -> None:

@@ -10,6 +10,8 @@ from typing import Any, TypedDict
 
 class ReportsRecord(TypedDict):
     by_step: dict[int, float]
+    judged_steps: list[int]
+    """The steps after which the script has called ``should_prune``, in which some pruners record a rung."""
 
 
 class FollowedTrial:
@@ -20,6 +22,7 @@ class FollowedTrial:
     def __init__(self, trial: Any) -> None:
         self.trial = trial
         self.reported: dict[int, float] = {}
+        self.judged_steps: set[int] = set()
 
     def is_running(self) -> bool:
         return not self.trial.study.get_trials(deepcopy=False)[self.trial.number].state.is_finished()
@@ -29,12 +32,14 @@ class FollowedTrial:
         return sha256(parameters.encode()).hexdigest()[:16]
 
     def save(self) -> ReportsRecord:
-        return ReportsRecord(by_step=dict(self.reported))
+        return ReportsRecord(by_step=dict(self.reported), judged_steps=sorted(self.judged_steps))
 
     def load(self, record: ReportsRecord) -> list[str]:
         for step, value in record["by_step"].items():
             if step not in self.reported:
                 self.trial.report(value, step)
+                if step in record["judged_steps"]:
+                    self.trial.should_prune()
         return []
 
 
@@ -57,6 +62,7 @@ class Trials:
         """``module`` is ``optuna.trial``."""
         original_initialize = module.Trial.__init__
         original_report = module.Trial.report
+        original_should_prune = module.Trial.should_prune
 
         @wraps(original_initialize)
         def initialize(trial: Any, *args: Any, **kwargs: Any) -> None:
@@ -69,6 +75,13 @@ class Trials:
             if self._latest is not None and self._latest.trial is trial:
                 self._latest.reported.setdefault(int(step), float(value))
 
+        @wraps(original_should_prune)
+        def should_prune(trial: Any) -> Any:
+            if self._latest is not None and self._latest.trial is trial and self._latest.reported:
+                self._latest.judged_steps.add(max(self._latest.reported))
+            return original_should_prune(trial)
+
+        module.Trial.should_prune = should_prune
         module.Trial.__init__ = initialize
         module.Trial.report = report
 

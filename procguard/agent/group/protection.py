@@ -91,8 +91,7 @@ class ProtectionWatch:
         if newest is not None and newest[0] < step and not (self._plan.replicas or self._state.was_spare):
             self._console.set_warning(
                 "final checkpoint",
-                f"The steps after {newest[0]} are not saved, because the script exited before its training "
-                "was closed. With Checkpointer, use a `with` block or call close()",
+                f"The steps after {newest[0]} are not saved, because the last training was not completed",
             )
 
     def check(self, *, has_finished: bool = False) -> None:

@@ -23,6 +23,7 @@ from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.epochs import EpochLoop
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
 from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
+from procguard.adapters.torch.state.declared import UnusedEntries
 from procguard.adapters.torch.state.engines import DeepSpeedState, engine_state, unwrapped
 from procguard.adapters.torch.state.job import JobState, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
@@ -133,6 +134,7 @@ class Checkpointer:
             lambda: roots, is_cautious=True, is_restored=restore_attributes, after_load=entries.after_load
         )
         parts = loop.parts if loop else {}
+        parts["unused_entries"] = UnusedEntries(state or {})
         if restore_attributes:
             parts |= {"unchanged_entries": entries, "guarded_hooks": GuardedHooks(root)}
         with _keeping_training_mode(root) if loop is None else loop.following(loaders):

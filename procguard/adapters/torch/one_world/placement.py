@@ -61,6 +61,7 @@ class Placement:
     def record(self, session: Session) -> None:
         """Call once ``session`` has claimed the directory. A job that it rejects must change nothing."""
         training = self._training
+        training.owns_state = session.is_resuming and self._place.is_exact
         if self._place.warning:
             session.warn("first training", self._place.warning)
         if self._is_first_rank and training.number != training.previous:

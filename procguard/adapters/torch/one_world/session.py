@@ -272,6 +272,15 @@ class Session:
         self._close(has_failed=True)
         self._ctrl_c.raise_if_pending()
 
+    def close_after_exit(self) -> None:
+        """Close after a ``SystemExit``. A nested Lightning trainer answers a stop signal with status 0."""
+        is_stopped = self._was_signaled and not self._is_closed
+        if is_stopped:
+            self._snapshots.announce_stop()
+        self.close_after_error()
+        if is_stopped:
+            raise SystemExit(STOPPED)
+
     def _at_exit(self) -> None:
         if os.getpid() == self._pid:
             finish_at_exit(partial(self._close, waits=False), "checkpointer.close()")

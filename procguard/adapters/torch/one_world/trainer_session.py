@@ -78,8 +78,9 @@ class TrainerSession:
         state = JobState(model, self._optimizers, objects, parts=parts)
         settings.add_training(state.model.model, state.model.optimizer)
         group = world_ranks()
-        # With ``auto_find_batch_size``, one training begins several times.
-        placement = None if training.number else Placement(training, settings, script_model, group)
+        if training.number:  # ``auto_find_batch_size`` has caught an error, and begins again
+            training.end_with_error()
+        placement = Placement(training, settings, script_model, group)
         arguments = training.options
         options = checkpoint_options(arguments)
         self._session = Session(
@@ -93,8 +94,7 @@ class TrainerSession:
             **arguments,
         )
         patches.push(self._exit)
-        if placement is not None:
-            placement.record(self._session)
+        placement.record(self._session)
         manager.attach(self._session)
         training.steps = self._session.step
 
@@ -137,6 +137,7 @@ class TrainerSession:
     def step_ended(self, step: int) -> None:
         """Call on all ranks between two steps. ``step`` is the framework's own count."""
         self._training.steps = max(self._session.step + 1, step)
+        self._training.owns_state = True
         self._session.end_step(step, copies_in_background=self._is_on_gpu)
 
     def close(self) -> None:
@@ -145,6 +146,8 @@ class TrainerSession:
     def _exit(self, kind: type[BaseException] | None, *_: Any) -> None:
         if kind is None:
             self._session.close()
+        elif issubclass(kind, SystemExit):
+            self._session.close_after_exit()
         else:
             self._session.close_after_error()
 

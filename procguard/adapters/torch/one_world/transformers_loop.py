@@ -188,6 +188,8 @@ class Loop:
         self._record_optimization()
         self._settings.add("arguments", partial(transformers_arguments, trainer))
         self._settings.add_dataset("train_dataset", trainer.train_dataset)
+        if trainer.args.auto_find_batch_size:
+            self._settings.add_trait("the batch size that was found", trainer._train_batch_size)
         trainer.control = original(*args, **kwargs)
         self._max_steps = trainer.state.max_steps
         excluded = [getattr(trainer, name, None) for name in NOT_RESTORED]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypedDict
 
@@ -62,3 +62,23 @@ class Registered:
         for key in [key for key in self._declarations if key in self._unclaimed]:
             self._declarations[key].load(self._unclaimed.pop(key))
         return []
+
+
+class UnusedRecord(TypedDict):
+    assigned: list[str]
+
+
+class UnusedEntries:
+    """The entries of ``Checkpointer(state=...)`` that are None. A resume names those that got a value."""
+
+    record_type = UnusedRecord
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        self._state = state
+        self._names = [name for name, value in state.items() if value is None]
+
+    def save(self) -> UnusedRecord:
+        return UnusedRecord(assigned=[name for name in self._names if self._state.get(name) is not None])
+
+    def load(self, record: UnusedRecord) -> list[str]:
+        return [f"state[{name!r}]" for name in record["assigned"]]

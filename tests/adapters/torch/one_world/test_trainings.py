@@ -19,7 +19,7 @@ from tests.harness.waiting import lines
 pytestmark = pytest.mark.integration
 SCRIPT = Path(__file__).with_name("trainings_script.py")
 RANKS = 3
-LAST = {"pruning": 4, "sqlite": 4, "stages": 3, "smaller_batch": 3, "folds": 3}
+LAST = {"pruning": 4, "sqlite": 4, "stages": 3, "smaller_batch": 3, "folds": 3, "found_batch_size": 2}
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def test_each_training_keeps_its_result_with_kills_in_the_second_and_the_last(
     job, server, plain, kind, is_killed
 ):
     world = World(job, server, "trainings", kind)
-    kills = [2, LAST[kind]] if is_killed else []
+    kills = sorted({2, LAST[kind]}) if is_killed else []
     for _ in range(len(kills) + 1):
         codes = world.attempt("job", RANKS, CHECKPOINTS="run", KILLS=",".join(map(str, kills)))
     assert codes == [0] * RANKS, job.logs()

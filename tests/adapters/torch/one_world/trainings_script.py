@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Subset
 
 RANK = int(os.environ["RANK"])
 RANKS = int(os.environ["WORLD_SIZE"])
-RATES = (0.03, 0.1, 0.0001, 0.05)
+RATES = (0.03, 0.1, 0.0001, 0.15)
 KILLED_STEP = 7
 
 
@@ -103,16 +103,16 @@ def search(storage, pruner):
     for rate in RATES[len(study.trials) :]:
         study.enqueue_trial({"rate": rate})
         study.optimize(objective, n_trials=1)
-    finished = [trial for trial in study.trials if trial.state.is_finished()]
+    finished = [trial for trial in study.trials if trial.state.name in ("COMPLETE", "PRUNED")]
     return {
         trial.number + 1: [trial.state.name, trial.value, trial.intermediate_values] for trial in finished
     }
 
 
 def pruning():
-    from optuna.pruners import PercentilePruner
+    from optuna.pruners import SuccessiveHalvingPruner
 
-    results = search(None, PercentilePruner(100, n_startup_trials=1))
+    results = search(None, SuccessiveHalvingPruner(min_resource=1, reduction_factor=2))
     assert [result[0] for result in results.values()] == ["COMPLETE", "COMPLETE", "PRUNED", "COMPLETE"]
     return results
 
@@ -181,6 +181,29 @@ def folds():
         trainer.train()
         results[fold + 1] = [trainer.evaluate()["eval_loss"], weights_of(model)]
     return results
+
+
+def found_batch_size():
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Hooks(TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            attempts.append(state.max_steps)
+
+        def on_step_end(self, args, state, control, **_):
+            after_step(len(attempts), state.global_step)
+            if (len(attempts), state.global_step) == (1, 3):
+                raise RuntimeError("CUDA out of memory.")
+
+    torch.manual_seed(0)
+    attempts = []
+    rows = [{"x": torch.randn(4), "labels": torch.randn(())} for _ in range(16 * RANKS)]
+    arguments = TrainingArguments(
+        "output", auto_find_batch_size=True, save_strategy="no", use_cpu=True, disable_tqdm=True, report_to=[]
+    )
+    model = Regression(4, 1)
+    Trainer(model, arguments, train_dataset=rows, callbacks=[Hooks()]).train()
+    return {2: weights_of(model)}
 
 
 if __name__ == "__main__":

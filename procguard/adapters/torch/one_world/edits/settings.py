@@ -80,6 +80,9 @@ class TrainerScriptSettings(ScriptSettings):
             self.add(name, lambda: {name: description})
         self.add_selection(name, dataset)
 
+    def add_trait(self, name: str, value: object) -> None:
+        self._other_traits[name] = str(value)
+
     def add_selection(self, name: str, source: Any) -> None:
         """Record which samples a dataset or sampler holds."""
         if (selection := _unless_unusual(partial(selection_of, source))) is not None:
