@@ -29,9 +29,13 @@ _runtime = tempfile.TemporaryDirectory(prefix="pg-")
 os.environ["PROCGUARD_RUNTIME_DIR"] = _runtime.name
 
 
-# Background jobs of a script ignore SIGINT, and nohup ignores SIGHUP. Child processes would inherit that, and
-# tests could not stop them with these signals.
-for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
+# Background jobs of a script ignore SIGINT and SIGQUIT, and nohup ignores SIGHUP. Child processes would
+# inherit that, and tests could not stop them with these signals.
+for number, usual in (
+    (signal.SIGINT, signal.default_int_handler),
+    (signal.SIGQUIT, signal.SIG_DFL),
+    (signal.SIGHUP, signal.SIG_DFL),
+):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)
 
