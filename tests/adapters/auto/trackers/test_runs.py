@@ -24,7 +24,7 @@ def new_entries(directory, earlier, position, logged):
     runs = Runs(directory)
     runs.ledger.set("run", "id")
     history = runs.history("run", earlier)
-    with runs.following(Training({}, 0)):
+    with runs.following(Training({}, None, previous=0, follows_error=False, earlier_steps=0)):
         runs.load({"positions": {"run": position}, "closed": []})
         return "".join(each for each in logged if runs.is_new(history, each))
 
@@ -90,7 +90,9 @@ def test_each_program_of_a_shell_script_has_its_own_runs(tmp_path, monkeypatch):
 
 
 def test_a_job_without_trackers_writes_nothing(tmp_path):
-    with (runs := Runs(tmp_path)).following(Training({}, 0)):
+    with (runs := Runs(tmp_path)).following(
+        Training({}, None, previous=0, follows_error=False, earlier_steps=0)
+    ):
         runs.save()
     runs.script_ended()
     assert not list(tmp_path.iterdir())
@@ -125,7 +127,7 @@ def online_run(directory, rows, position):
     wandb.patch_init(library)
     scope.enable({"checkpoint_dir": directory})
     try:
-        with scope.following(Training({}, 0)):
+        with scope.following(Training({}, None, previous=0, follows_error=False, earlier_steps=0)):
             scope.runs().load({"positions": {"wandb first": position}, "closed": []})
             yield library.init()
     finally:
