@@ -37,6 +37,7 @@ PURE = {
     "adapters.torchelastic.parameters",
     "arrays.complex_views",
     "arrays.dtensors",
+    "snapshots.trainings.identity",
     "report.accounting",
     "report.corrections",
     "report.facts",

@@ -21,7 +21,7 @@ from procguard.snapshots.export import ModelExport
 from procguard.snapshots.format import Damaged
 from procguard.snapshots.inspection import OnProgress, StoredCheckpoint, Summary, checkpoints_at, summarize
 from procguard.snapshots.storage.locations import locate
-from procguard.snapshots.trainings import directory_of, training_numbers
+from procguard.snapshots.trainings.files import directory_of, training_numbers
 from procguard.system.text import format_bytes, join_names, printable, table
 
 TERMINAL_PROGRESS_S, LOG_PROGRESS_S = 0.5, 5.0

@@ -11,13 +11,13 @@ from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.storage.locations import Location
-from procguard.snapshots.trainings import (
-    Identity,
+from procguard.snapshots.trainings.files import (
     directory_of,
     read_identity,
     training_numbers,
     write_identity,
 )
+from procguard.snapshots.trainings.identity import Identity
 from procguard.system.text import join_names
 
 _log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from procguard.snapshots.trainings import Identity
+from procguard.snapshots.trainings.identity import Identity
 
 TRIAL = "the trial's parameters"
 

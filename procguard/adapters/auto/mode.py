@@ -70,7 +70,7 @@ class Training:
 
     @property
     def directory(self) -> Location:
-        from procguard.snapshots.trainings import directory_of
+        from procguard.snapshots.trainings.files import directory_of
 
         return directory_of(self.catalog.directory, self.number)
 
@@ -165,7 +165,7 @@ class ModeChoice:
         """Fail if the script has skipped one of several equal trainings, which are known by their order."""
         if not self._previous or self._was_interrupted:
             return
-        from procguard.snapshots.trainings import directory_of
+        from procguard.snapshots.trainings.files import directory_of
 
         unused = directory_of(self._catalog.directory, self._previous + 1)
         if _was_one_world(unused) and self._catalog.is_like_its_predecessor(self._previous + 1):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.adapters.auto.matching import TRIAL, choose
-from procguard.snapshots.trainings import Identity
+from procguard.snapshots.trainings.identity import Identity
 
 
 def training(launch="first", ranks=1, trial="", **changes):

@@ -13,7 +13,7 @@ from procguard.adapters.torch.one_world.early_exit import this_process
 from procguard.adapters.torch.one_world.edits.settings import TrainerScriptSettings
 from procguard.adapters.torch.one_world.session import Session
 from procguard.snapshots.server.client import announce_directory
-from procguard.snapshots.trainings import directory_of
+from procguard.snapshots.trainings.files import directory_of
 
 SUPERSEDED_MAX = 8
 """Only the last few trainings before this one can still have snapshots in memory."""

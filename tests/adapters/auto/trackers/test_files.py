@@ -17,7 +17,10 @@ pytestmark = pytest.mark.integration
 
 
 def log(checkpoint_dir, logger, steps):
-    with auto_prepared(checkpoint_dir), scope.following(Training({}, 0)):
+    with (
+        auto_prepared(checkpoint_dir),
+        scope.following(Training({}, None, previous=0, follows_error=False, earlier_steps=0)),
+    ):
         for step in range(steps):
             logger.log_metrics({"loss": 10 + step}, step)
         logger.finalize("success")

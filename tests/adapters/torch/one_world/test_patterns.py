@@ -109,7 +109,7 @@ def test_a_pattern_survives_two_stops(front_end, pattern, tmp_path, caplog):
     warnings = [
         each for each in caplog.records if each.levelno >= logging.WARNING and "procguard" in each.name
     ]
-    is_routine = re.compile(r"Resuming from|Resumed from step \d+\. ").match
+    is_routine = re.compile(r"Resuming from|Resuming also restores|Resumed from step \d+\. ").match
     assert all(is_routine(each.getMessage()) for each in warnings), caplog.text
 
 

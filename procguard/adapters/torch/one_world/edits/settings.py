@@ -18,7 +18,7 @@ from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.one_world.edits.fingerprints import BaseModel, describe_dataset
 from procguard.adapters.torch.one_world.edits.schedules import STOCK_FUNCTION, stock_functions
 from procguard.adapters.torch.one_world.edits.traits import STRUCTURE, model_traits, selection_of
-from procguard.snapshots.trainings import Identity
+from procguard.snapshots.trainings.identity import Identity
 from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
 

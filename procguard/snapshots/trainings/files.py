@@ -1,4 +1,4 @@
-"""The trainings in a job's checkpoint directory, each with its own subdirectory and identity."""
+"""Lists the directories of a job's trainings, and reads and writes their identities."""
 
 from __future__ import annotations
 
@@ -7,27 +7,12 @@ import re
 import msgspec
 
 from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.snapshots.trainings.identity import Identity
 from procguard.system.decoding import resolved
 
 IDENTITY_FILE = ".procguard-training"
 BYTES_MAX = 16 << 20
 _NAME = re.compile(r"training-([1-9][0-9]{0,8})")
-
-
-class Identity(msgspec.Struct):
-    """What a training began with, as rank 0 saw it."""
-
-    settings: dict[str, str]
-    """Values as text, by name."""
-    essential: list[str] = []
-    """The names that describe the model's structure, its optimizer and the trial of a search."""
-    adjustable: list[str] = []
-    """The names that a user may edit between two launches of one training, such as its length."""
-    ranks: int = 1
-    launch: str = ""
-    """The launch that ran the training last. It is empty without ``procguard-run``."""
-    earlier_steps: int = 0
-    """The steps of the job's earlier trainings."""
 
 
 def directory_of(job: Location, number: int) -> Location:
