@@ -104,7 +104,10 @@ def test_the_manager_loop_of_the_readme_converges_although_a_replica_is_killed(t
     assert victim.wait(LONG_DEADLINE_S) == -signal.SIGKILL, victim.output
     replacement = terminal(replica)
 
-    results = [re.findall(r"(?m)^\[([\d. ]+)\]$", each.finish())[-1] for each in (survivor, replacement)]
+    results = []
+    for process in (survivor, replacement):
+        process.finish()  # in its combined output, a log line can interrupt the result
+        results.append(re.findall(r"(?m)^\[([\d. ]+)\]$", process.stdout.text)[-1])
     assert results[0] == results[1]
     assert list(map(float, results[0].split())) == pytest.approx([3] * 4, abs=1)
 
