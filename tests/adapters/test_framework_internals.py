@@ -128,6 +128,8 @@ def test_private_and_wrapped_names_of_the_one_world_front_end_exist_in_the_insta
     files = root.glob("train*.py") if package == "transformers" else root.rglob("*.py")
     if package != "transformers":  # a logged metric inherits from this class
         files = [*files, Path(import_module("torchmetrics.metric").__file__)]
+    if package == "pytorch_lightning":  # ``lightning`` contains its own copy of Fabric
+        files.append(Path(import_module("lightning_fabric.utilities.distributed").__file__))
     upstream = {name for file in files for name in re.findall(r"(?:def |\.)(\w+)", file.read_text("utf-8"))}
     directory = Path(import_module("procguard.adapters.torch.one_world").__file__).parent
     own = sorted(directory.glob(f"{package.removeprefix('pytorch_')}*.py"))

@@ -13,6 +13,7 @@ import pytest
 
 pytest.importorskip("lightning")
 
+import fsspec
 import lightning
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -114,6 +115,18 @@ def test_only_the_job_itself_continues_its_models_and_logs(tmp_path, is_copy):
     after = train("copy" if is_copy else "original", "second", 3)
     assert (before.items() <= after.items()) == is_copy
     assert output / ("second" if is_copy else "first") / "epoch=2-step=12.ckpt" in after
+
+
+def test_a_copy_keeps_the_originals_best_model_on_a_remote_file_system(tmp_path):
+    def train(run, epochs):
+        best = ModelCheckpoint(f"memory://{tmp_path}/{run}", monitor="loss")
+        fit(Module(), tmp_path / run, epochs, callbacks=[best], enable_checkpointing=True)
+
+    train("original", 2)
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    train("copy", 4)
+    names = [name.removeprefix(str(tmp_path)) for name in fsspec.filesystem("memory").find(str(tmp_path))]
+    assert names == ["/copy/epoch=3-step=16.ckpt", "/original/epoch=1-step=8.ckpt"]
 
 
 def test_a_thread_can_train(tmp_path):

@@ -7,6 +7,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, TypedDict
 
+from procguard.adapters.torch.one_world.lightning_hooks import package_of
+from procguard.adapters.torch.one_world.lightning_versions import require_checkpoint_hooks
 from procguard.adapters.torch.one_world.trainer_session import wrap
 from procguard.snapshots.storage.locations import Location, canonical
 
@@ -35,7 +37,8 @@ class ModelDirectories:
         ]
         for callback, dirpath in self._chosen:
             # On a file system, Lightning itself deletes only inside of ``dirpath``.
-            if "://" in str(dirpath) and hasattr(callback, "_remove_checkpoint"):
+            if "://" in str(dirpath) and isinstance(callback, package_of(trainer).callbacks.ModelCheckpoint):
+                require_checkpoint_hooks(trainer, callback)
                 wrap(patches, callback, "_remove_checkpoint", partial(_remove_if_own, callback))
 
     def save(self) -> DirectoriesRecord:

@@ -42,7 +42,14 @@ FETCHER_HOOKS = (
     "fit_loop._data_fetcher.done",
 )
 """These exist once the loaders have been created."""
+CHECKPOINT_HOOKS = ("_remove_checkpoint",)
+"""Those of a ``ModelCheckpoint``."""
 
 
 def require_hooks(trainer: Any, hooks: Iterable[str]) -> None:
     VERSIONS.require(package_of(trainer), trainer, hooks)
+
+
+def require_checkpoint_hooks(trainer: Any, callback: Any) -> None:
+    if missing := [name for name in CHECKPOINT_HOOKS if not hasattr(callback, name)]:
+        raise VERSIONS.error(package_of(trainer), f"its ModelCheckpoint lacks {', '.join(missing)}")
