@@ -40,9 +40,7 @@ class ScriptExit:
         while frame is not None:
             self._outermost = frame
             frame = frame.f_back
-        self._exit_functions = [
-            _wrapped(module, name) for module, name in EXIT_FUNCTIONS if hasattr(module, name)
-        ]
+        self._exit_functions = wrap_exit_functions()
         for function in self._exit_functions:
             function.requested_success = None  # the script has caught any earlier exit
 
@@ -65,11 +63,13 @@ class ScriptExit:
             self._outermost = None
 
 
-def _wrapped(module: Any, name: str) -> Any:
-    """Return an exit function's wrapper. The launcher's hook may have installed one, from its own copy."""
-    if not hasattr(getattr(module, name), "requested_success"):
-        setattr(module, name, ExitFunction(module, name))
-    return getattr(module, name)
+def wrap_exit_functions() -> list[Any]:
+    """Return the wrappers of the exit functions. The launcher's hook may have installed its own copies."""
+    places = [(module, name) for module, name in EXIT_FUNCTIONS if hasattr(module, name)]
+    for module, name in places:
+        if not hasattr(getattr(module, name), "requested_success"):
+            setattr(module, name, ExitFunction(module, name))
+    return [getattr(module, name) for module, name in places]
 
 
 def replace_exit_status(status: int) -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from procguard.client.script_exit import Ending, replace_exit_status, script_exit
+from procguard.client.script_exit import Ending, replace_exit_status, script_exit, wrap_exit_functions
 from procguard.errors import CheckpointError
 from procguard.exit_codes import FAILED
 
 _log = logging.getLogger(__name__)
+
+# In ``sys.exit(main())``, Python looks up the function before ``main`` begins to train.
+wrap_exit_functions()
 
 
 def finish_at_exit(finish: Callable[..., None], method: str) -> None:
