@@ -152,7 +152,8 @@ def test_a_relaunch_continues_the_account_of_a_job_that_had_a_kill(release, job)
     assert "SIGKILL" in report["incidents"][0]["cause"]
     for figure in ("failures", "steps_lost", "host_failures"):
         assert report[figure] == released[figure], figure
-    assert report["observed_s"] > released["observed_s"]
+    # A launch is observed from the first step that its launcher sees, which may be the last of so few.
+    assert report["observed_s"] >= released["observed_s"]
     # Within an hour of the recording, the time between the launches counts as lost too.
     assert [cause for cause in report["causes"] if cause["cause"] != "stopped on request"] == released[
         "causes"
