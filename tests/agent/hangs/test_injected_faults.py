@@ -36,6 +36,7 @@ def test_the_diagnosis_names_the_faulty_rank_and_line_for_each_fault_kind(tmp_pa
 
 
 @pytest.mark.release
+@pytest.mark.alone  # on an overloaded machine, the diagnosis has missed faults
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_the_diagnosis_names_the_faulty_rank_and_line_in_single_node_and_multi_node_jobs(tmp_path, layout):
     names = [name for name in FAULTS if name != "hydra" or find_spec("hydra")]
