@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -20,6 +21,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader
 
+from procguard.adapters.auto import auto_prepare
 from tests.harness.auto_prepare import auto_prepared
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
@@ -145,5 +147,30 @@ def test_a_stop_signal_during_a_nested_training_is_not_a_success(tmp_path):
                 Probe(), DataLoader(torch.ones(4))
             )
 
-    with pytest.raises(SystemExit, match="143"):
-        fit(Outer(), tmp_path, 2)
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        with pytest.raises(SystemExit, match="143"):
+            fit(Outer(), tmp_path, 2)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def test_a_retry_of_a_first_step_does_not_resume_the_failed_training_before_it(tmp_path):
+    def train(module, fails_at=None):
+        class Fails(lightning.Callback):
+            def on_train_batch_start(self, trainer, *_):
+                if trainer.global_step == fails_at:
+                    raise ArithmeticError
+
+        trainer = lightning.Trainer(accelerator="cpu", max_epochs=1, barebones=True, callbacks=[Fails()])
+        with suppress(ArithmeticError):
+            trainer.fit(module, DataLoader(torch.ones(4)))
+
+    retried = Module()
+    retried.weight.data.fill_(2)
+    with auto_prepared(tmp_path):
+        auto_prepare(checkpoint_dir=tmp_path, checkpoint_every=1)
+        train(Module(), fails_at=3)
+        train(retried, fails_at=0)
+        train(retried)
+    assert retried.weight.item() == pytest.approx(2 * 0.9**4)

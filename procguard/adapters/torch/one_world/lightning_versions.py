@@ -43,7 +43,7 @@ FETCHER_HOOKS = (
 )
 """These exist once the loaders have been created."""
 CHECKPOINT_HOOKS = ("_remove_checkpoint",)
-"""Those of a ``ModelCheckpoint``."""
+"""The methods that a ``ModelCheckpoint`` with a remote directory must have."""
 
 
 def require_hooks(trainer: Any, hooks: Iterable[str]) -> None:

@@ -52,6 +52,7 @@ class Placement:
         if place.number == training.previous:  # the script retries it
             training.earlier_steps = place.earlier_steps
             return
+        training.follows_error = False  # a later retry repeats this training, not the previous one
         training.earlier_steps = max(training.earlier_steps, place.earlier_steps)
         passed = range(max(training.previous, 1), place.number)
         numbers = {*passed[:1], *passed[-SUPERSEDED_MAX:]}

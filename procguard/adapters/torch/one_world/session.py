@@ -277,7 +277,8 @@ class Session:
         is_stopped = self._was_signaled and not self._is_closed
         if is_stopped:
             self._snapshots.announce_stop()
-        self.close_after_error()
+        with suppress(SystemExit):  # from the script's own signal handler
+            self.close_after_error()
         if is_stopped:
             raise SystemExit(STOPPED)
 
