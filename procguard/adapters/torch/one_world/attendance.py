@@ -32,6 +32,8 @@ CALL_KEYS = 16
 """Reusing a few keys keeps the store from growing with each slow step."""
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.002, 1.0
 CLOSE_TIMEOUT_S = 2.0
+FIRST_UPDATE_S = 1.0
+"""How long a call waits for a rank that has begun another pass, and may be about to end the same step."""
 
 
 class _Call(NamedTuple):
@@ -64,6 +66,8 @@ class Attendance:
         self.has_skipped = False
         self._pid, self._votes, self._ended_steps = os.getpid(), 0, 0
         self._skips_until = -1
+        self._has_begun_pass = False
+        self._left_at_step = 0
         self._uneven_epoch: int | None = None
         self._absence: _Absence | None = None
         self._thread: threading.Thread | None = None
@@ -124,6 +128,7 @@ class Attendance:
             return
         if self._absence is None:
             self._absence = _Absence(epoch, step)
+            self._left_at_step = step
             with suppress(RuntimeError):
                 for key in reversed(self._absence.counters):  # a full count implies that the other is final
                     self._store.add(key, 1)
@@ -136,6 +141,7 @@ class Attendance:
 
         Returns True if all ranks now end a step, in place of the last ones of an earlier, uneven epoch.
         """
+        self._has_begun_pass = may_evaluate
         if not may_evaluate:
             self._stop_answering()
         absence, self._absence = self._absence, None
@@ -183,6 +189,9 @@ class Attendance:
                     since = time.monotonic()
 
     def _discard(self, call: _Call, is_back: threading.Event) -> None:
+        if self._has_begun_pass and call.step > self._left_at_step:
+            self._has_begun_pass = False
+            is_back.wait(FIRST_UPDATE_S)
         with self._lock:
             if not is_back.is_set():
                 self._session.discard_vote()
