@@ -174,3 +174,19 @@ def test_a_retry_of_a_first_step_does_not_resume_the_failed_training_before_it(t
         train(retried, fails_at=0)
         train(retried)
     assert retried.weight.item() == pytest.approx(2 * 0.9**4)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_finished_fold_keeps_a_best_model_whose_file_has_changed(tmp_path, is_deleted):
+    def best_weight(batches):
+        best = ModelCheckpoint(tmp_path / "models", "best", monitor="loss", enable_version_counter=False)
+        trainer = lightning.Trainer(accelerator="cpu", max_epochs=1, logger=False, callbacks=[best])
+        trainer.fit(Module(), DataLoader(torch.ones(batches)))
+        weight = Module.load_from_checkpoint(best.best_model_path).weight.item()
+        if is_deleted:
+            shutil.rmtree(tmp_path / "models", ignore_errors=True)
+        return weight
+
+    for _ in range(2):
+        with auto_prepared(tmp_path / "run"):
+            assert [best_weight(3), best_weight(5)] == pytest.approx([0.9**3, 0.9**5])

@@ -157,7 +157,12 @@ class _Patches:
                 module = _one_world(framework)
                 if module.is_training(trainer, *args, **kwargs):
                     with self.mode.next_training() as training, tracker_scope.following(training):
-                        return module.follow(original, trainer, training, *args, **kwargs)
+                        result = module.follow(original, trainer, training, *args, **kwargs)
+                        if framework == "lightning" and training is not None and training.number:
+                            from procguard.adapters.auto.lightning_best_models import keep_best_models
+
+                            keep_best_models(trainer, training)
+                        return result
                 if framework == "transformers" or trainer.state.fn == "fit":  # not an evaluation
                     with tracker_scope.suspended():
                         return original(trainer, *args, **kwargs)

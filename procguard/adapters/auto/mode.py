@@ -49,6 +49,7 @@ class Training:
         follows_error: whether that training has raised an exception.
         number: this training's place in the catalog. It is 0 until its settings are known.
         owns_state: whether it has completed a step, or resumed a state with exactly its own identity.
+        has_trained: whether it has completed a step in this process.
         has_successor: whether an earlier process has begun a later training.
         earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
         steps: how far this one has come.
@@ -63,6 +64,7 @@ class Training:
     earlier_steps: int
     number: int = 0
     owns_state: bool = False
+    has_trained: bool = False
     has_successor: bool = False
     steps: int = 0
     parts: dict[str, Any] = field(default_factory=dict)

@@ -138,6 +138,7 @@ class TrainerSession:
         """Call on all ranks between two steps. ``step`` is the framework's own count."""
         self._training.steps = max(self._session.step + 1, step)
         self._training.owns_state = True
+        self._training.has_trained = True
         self._session.end_step(step, copies_in_background=self._is_on_gpu)
 
     def close(self) -> None:
