@@ -2,7 +2,7 @@
 
 Python does not pass the exit status to exit handlers, but three facts decide it. An uncaught exception is in
 ``sys.last_value``. A script that has run to its end has returned from its outermost frame. Any other script
-has raised ``SystemExit``, whose status is known if it came from ``sys.exit``.
+has raised ``SystemExit``, whose status was passed to ``sys.exit`` or is read by the interpreter.
 """
 
 from __future__ import annotations
@@ -11,31 +11,61 @@ import atexit
 import ctypes
 import dis
 import enum
+import gc
 import sys
 import threading
 from types import FrameType
 from typing import Any
 
-from procguard.hook.exit_calls import EXIT_FUNCTIONS, ExitFunction
+from procguard.hook.exit_calls import EXIT_FUNCTIONS, ExitFunction, is_success
 
 
 class Ending(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     UNKNOWN = enum.auto()
-    """As after ``raise SystemExit(status)``. Only the launcher sees that status."""
+    """Another program has run the script, and has caught its ``SystemExit``."""
+
+
+class _ExitCode:
+    """Replaces the descriptor ``SystemExit.code``, to see the status of a ``raise SystemExit(...)``.
+
+    The interpreter reads that attribute once the exception has left all frames, and offers no hook for it.
+    """
+
+    def __init__(self) -> None:
+        self.ending: Ending | None = None
+        self._original = vars(SystemExit)["code"]
+
+    def install(self) -> None:
+        self._put(property(self._read, self._original.__set__, self._original.__delete__))
+        atexit.register(self._put, self._original)
+
+    def _read(self, error: SystemExit) -> Any:
+        status = self._original.__get__(error)
+        if sys._getframe().f_back is None:
+            self.ending = Ending.SUCCESS if is_success(status) else Ending.FAILURE
+        return status
+
+    @staticmethod
+    def _put(descriptor: Any) -> None:
+        (attributes,) = gc.get_referents(vars(SystemExit))
+        attributes["code"] = descriptor
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(SystemExit))
 
 
 class ScriptExit:
     def __init__(self) -> None:
         self._outermost: FrameType | None = None
         self._has_returned = False
+        self._code = _ExitCode()
         self._exit_functions: list[Any] = []
 
     def watch(self) -> None:
         """Call while the script runs, before training."""
         if self._outermost is None:
             atexit.register(self._read_frame)
+            self._code.install()
         frame = sys._current_frames().get(threading.main_thread().ident or 0)
         while frame is not None:
             self._outermost = frame
@@ -49,6 +79,8 @@ class ScriptExit:
         self._read_frame()
         if hasattr(sys, "last_value"):
             return Ending.FAILURE
+        if self._code.ending is not None:
+            return self._code.ending
         if self._has_returned:
             return Ending.SUCCESS
         requests = {function.requested_success for function in self._exit_functions}

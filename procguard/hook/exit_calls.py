@@ -13,6 +13,11 @@ EXIT_FUNCTIONS = ((sys, "exit"), (builtins, "exit"), (builtins, "quit"))
 """The functions that raise ``SystemExit``, by module and name."""
 
 
+def is_success(status: object) -> bool:
+    """Return whether ``SystemExit(status)`` exits with 0."""
+    return status is None or (isinstance(status, int) and status == 0)
+
+
 class ExitFunction:
     """Wraps an exit function to record its calls.
 
@@ -35,7 +40,7 @@ class ExitFunction:
         try:
             if threading.current_thread() is threading.main_thread():
                 status = args[0] if args else kwargs.get("code")
-                self.requested_success = status is None or (isinstance(status, int) and status == 0)
+                self.requested_success = is_success(status)
             self._notify(self._name)
         finally:
             # ``notify`` can raise during interpreter shutdown. The exit function must still run.

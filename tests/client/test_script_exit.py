@@ -23,7 +23,9 @@ script_exit.watch()
         ("1 / 0", "FAILURE", 1),
         ("sys.exit(3)", "FAILURE", 3),
         ("exit('a message')", "FAILURE", 1),
-        ("raise SystemExit(1)", "UNKNOWN", 1),
+        ("raise SystemExit(1)", "FAILURE", 1),
+        ("raise SystemExit(print(end=''))", "SUCCESS", 0),
+        ("try: sys.exit(0)\nexcept SystemExit as error: error.code = 4; raise", "FAILURE", 4),
         ("atexit.register(replace_exit_status, 5)", "SUCCESS", 5),
     ],
 )

@@ -8,7 +8,7 @@ import inspect
 import sys
 from collections.abc import Iterator
 from itertools import islice
-from types import FrameType, GeneratorType
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 
@@ -57,7 +57,27 @@ def is_leaving_loop() -> bool:
     An exception in the loop's body sends the same ``GeneratorExit``. But then the consumer is still at the
     instruction that has failed, not at the one that drops the iterator, which cannot fail.
     """
-    frame = sys._getframe(1).f_back
+    frame = _consumer()
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+
+
+def consumer_code() -> CodeType | None:
+    """Return the code of the function that iterates over the calling generator."""
+    frame = _consumer()
+    return None if frame is None else frame.f_code
+
+
+def is_raising_in(consumer: CodeType | None) -> bool:
+    """Return whether an exception in the loop of ``consumer`` is closing the calling generator."""
+    frame = _consumer()
+    if frame is None or frame.f_code is not consumer:
+        return False
+    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return not instruction.startswith(("POP_", "RETURN_", "STORE_", "DELETE_"))
+
+
+def _consumer() -> FrameType | None:
+    frame = sys._getframe(2).f_back
     while frame is not None and _is_generator(frame):  # a wrapper, such as tqdm's
         frame = frame.f_back
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+    return frame

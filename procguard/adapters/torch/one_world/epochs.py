@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.checkpointing.at_exit import fail_at_exit, warn_of_unsaved_steps
 from procguard.adapters.torch.groups.rank_group import RankGroup
-from procguard.adapters.torch.internals.frames import is_leaving_loop
+from procguard.adapters.torch.internals.frames import consumer_code, is_leaving_loop, is_raising_in
 from procguard.adapters.torch.one_world import early_exit
 from procguard.adapters.torch.one_world.attendance import Attendance
 from procguard.adapters.torch.one_world.session import Session
@@ -86,6 +86,7 @@ class EpochLoop:
         self._objects, self._scalars = objects, scalars_in(objects)
         self._left_by: tuple[str, int] | None = None
         self._unraised: CheckpointError | None = None
+        self._has_failed_in_step = False
         self._repeating = ExitStack()
         self._settings: list[dict[str, Any]] = []
         self._epoch = self._steps = self._missed_steps = self._steps_before_epoch = self._engine_steps = 0
@@ -163,6 +164,7 @@ class EpochLoop:
         return self._run(stop)
 
     def _run(self, stop: int) -> Iterator[int]:
+        consumer = consumer_code()
         while self._epoch < stop:
             self._begin_epoch()
             try:
@@ -170,6 +172,8 @@ class EpochLoop:
             except GeneratorExit:
                 if is_leaving_loop():
                     self._leave_in_finalizer()
+                elif is_raising_in(consumer):
+                    self._has_failed_in_step = not self.is_step_complete
                 raise
             if self._is_closed:
                 return
@@ -335,6 +339,9 @@ class EpochLoop:
             atexit.unregister(self._at_exit)
             raise error
         if self._is_closed:
+            return
+        if self._has_failed_in_step:  # the script has caught the error
+            self.close_after_error()
             return
         self.pass_continues()
         self._stop_training()

@@ -81,3 +81,21 @@ def test_a_failure_after_an_early_stop_does_not_undo_it(job):
     for status, steps in ((1, 7), (0, 7), (0, 14)):
         launcher = job.launch(script, "--checkpoint-dir=run", "--max-restarts=0", arguments=[status])
         assert launcher.wait() == status and f"trained {steps}" in launcher.output, job.logs()
+
+
+CATCHES_ERROR = """
+with Checkpointer("run", model, optimizer, loader=loader, checkpoint_every=5, snapshot_every=5) as saver:
+    try:
+        for epoch in saver.epochs(3):
+            for batch in loader:
+                model(batch if saver.step < 6 else None)
+                optimizer.step()
+    except TypeError:
+        pass
+sys.exit(1)
+"""
+
+
+def test_a_step_whose_error_the_script_has_caught_is_not_saved(job, server):
+    assert job.fork(server, job.directory, job.write("train.py", HEAD + CATCHES_ERROR)).wait() == 1
+    assert CheckpointDirectory(job.directory / "run").steps() == [5], job.logs()
