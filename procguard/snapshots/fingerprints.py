@@ -14,6 +14,9 @@ from procguard.system.text import join_names
 
 TOLERANCE = 0.05
 """The relative difference that nondeterministic kernels may cause in one step."""
+LOW_PRECISION_TOLERANCE = 0.6
+"""In bfloat16, another order of summation can change a deep network's gradients by a third."""
+SCALED_SHARE = 0.95
 RANKS_LISTED = 8
 
 DATA, RNG, RATES = "data", "RNG state", "learning rates"
@@ -33,8 +36,8 @@ _DIFFERENCES = {
     ),
     RNG: (
         "drew other random numbers",
-        "Seed the generators before ProcGuard resumes. If the loop accumulates gradients by the batch index, "
-        "begin that at checkpointer.first_batch",
+        "The resume restores the generators, so do not reset them or draw from them between it and the first "
+        "step. If the loop accumulates gradients by the batch index, begin that at checkpointer.first_batch",
     ),
     GRADIENTS: (
         "computed other gradients",
@@ -44,6 +47,10 @@ _DIFFERENCES = {
     UPDATE: ("made another update", "Save every optimizer and loss scaler"),
 }
 """What a rank did and the likely fix. An earlier difference can cause the later ones."""
+_FIX_FOR_SEEDED_DATA = (
+    "Keep the data's files unchanged, and save whatever else chooses the samples, such as a generator or an "
+    "iterator of the script's own"
+)
 
 
 class Update(msgspec.Struct, frozen=True):
@@ -88,13 +95,18 @@ class Comparison:
     """Whether the batch differs with which the first attempt raised an exception."""
 
 
-def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Comparison:
+def compare(
+    first: Fingerprint, repeat: Fingerprint, tolerance: float, *, is_low_precision: bool = False
+) -> Comparison:
+    tolerances = {GRADIENTS: tolerance, UPDATE: tolerance}
+    if tolerance and is_low_precision and not _are_gradients_scaled(first, repeat):
+        tolerances[GRADIENTS] = LOW_PRECISION_TOLERANCE
     result = Comparison(is_whole_step=first.next_rates is not None)
     distances = list(_distances(first, repeat))
     for name, distance in distances:
         if not distance:
             result.equal.append(name)
-        elif name in (GRADIENTS, UPDATE) and distance <= tolerance:
+        elif distance <= tolerances.get(name, 0.0):
             result.noise = distance
         elif math.isnan(distance) or (name in (WEIGHTS, GRADIENTS, UPDATE) and not result.is_whole_step):
             result.uncertain.append(name)
@@ -111,6 +123,16 @@ def compare(first: Fingerprint, repeat: Fingerprint, tolerance: float) -> Compar
     result.uncertain += [each for each in result.different if each in excused]
     result.different = [each for each in result.different if each not in excused]
     return result
+
+
+def _are_gradients_scaled(first: Fingerprint, repeat: Fingerprint) -> bool:
+    """Return whether one factor explains nearly all of the difference, which rounding errors do not cause."""
+    for old_update, new_update in zip(first.updates, repeat.updates, strict=False):
+        old = _gradients(old_update)
+        new = _gradients(new_update)
+        if old != new and len(old) == len(new):
+            return abs(math.hypot(*old) - math.hypot(*new)) > SCALED_SHARE * math.dist(old, new)
+    return False
 
 
 def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, float]]:
@@ -169,7 +191,7 @@ def _distance(old: Sequence[float], new: Sequence[float]) -> float:
     return math.dist(old, new) / (max(math.hypot(*old), math.hypot(*new)) or 1.0)
 
 
-def describe(step: int, by_rank: Sequence[Comparison]) -> tuple[str, bool]:
+def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = False) -> tuple[str, bool]:
     """Return the line for a resume from ``step``, and whether it reports a difference."""
     differing = {
         name: [rank for rank, each in enumerate(by_rank) if name in each.different] for name in _DIFFERENCES
@@ -181,7 +203,8 @@ def describe(step: int, by_rank: Sequence[Comparison]) -> tuple[str, bool]:
         if ranks := differing[name]:
             subject = f"rank{'s' * (len(ranks) > 1)} {join_names(list(map(str, ranks)), RANKS_LISTED)}"
             head = f"Resumed from step {step}, but step {step + 1} differs from the first attempt"
-            return f"{head}: {subject} {effect}. {fix}.", True
+            advice = _FIX_FOR_SEEDED_DATA if name == DATA and is_seeded else fix
+            return f"{head}: {subject} {effect}. {advice}.", True
     return f"Resumed from step {step}. {_agreement(step + 1, by_rank)}", False
 
 

@@ -15,6 +15,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.fingerprint_format import decode
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
 from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, session_of, snapshots_in
@@ -95,7 +96,9 @@ class Resumption:
         while candidates := [
             each for each in self._candidates() if each.snapshot or each.step not in damaged
         ]:
-            chosen, snapshot = max(candidates), None
+            best = max(candidates)
+            chosen = self._with_whole_step(best, candidates)
+            snapshot = None
             where = f"the checkpoint {self._directory.dir_of(chosen.step)}"
             if chosen.snapshot:
                 snapshot = self._snapshots[chosen.snapshot]
@@ -104,7 +107,7 @@ class Resumption:
             outcome = self._ranks.run_on_all_ranks(attempt)
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
-                if (newest := max(each.step for each in candidates)) > chosen.step:
+                if (newest := max(each.step for each in candidates)) > best.step:
                     self._warn(
                         f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
                         "failed before they completed a step"
@@ -112,7 +115,7 @@ class Resumption:
                 slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
                 if any(self._ranks.gather(bool(slot and slot.resumes))):  # the last attempt began here too
                     self.reached_step = chosen.step
-                self._report_rollback(chosen.step)
+                self._report_rollback(best.step)
                 self._warn(f"Resuming from {where}")
                 self._report_finished(chosen.step)
                 return Resumed(*outcome, slot, damaged, chosen.snapshot == self._restored)
@@ -132,6 +135,24 @@ class Resumption:
                 f"Restarting from step 0: neither memory nor {self._directory.path} holds a later step"
             )
         return None
+
+    def _with_whole_step(self, best: Candidate, candidates: list[Candidate]) -> Candidate:
+        """In the first restart, go back one more step if only that lets the resume check compare a whole one.
+
+        With a snapshot after every step, the newest one is always followed by the interrupted step.
+        """
+        previous = max((other for other in candidates if other != best), default=best)
+        is_in_memory = best.snapshot and previous.snapshot and previous.is_trusted
+        if not is_in_memory or previous.step != best.step - 1:
+            return best
+        is_first = TrainerSettings.read().restart_count == 1
+        is_useful = is_first and self._has_whole_step(previous) and not self._has_whole_step(best)
+        return previous if all(self._ranks.gather(is_useful)) else best
+
+    def _has_whole_step(self, candidate: Candidate) -> bool:
+        slot = self._snapshots[candidate.snapshot].by_rank[self._ranks.rank].slot
+        fingerprint = decode(slot.fingerprint, candidate.snapshot)
+        return fingerprint is not None and fingerprint.next_rates is not None and bool(fingerprint.updates)
 
     def _try_read(
         self, step: int, snapshot: Snapshot | None, read: Callable[[Reader], dict[str, Any]], files: ExitStack

@@ -15,7 +15,8 @@ from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.snapshotter import Saved, Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.one_world.cold_retry import exit_if_warm_start_differs
-from procguard.adapters.torch.one_world.step_recorder import StepRecorder
+from procguard.adapters.torch.one_world.edits.fingerprints import was_seeded
+from procguard.adapters.torch.one_world.step_recorder import StepRecorder, may_have_low_precision
 from procguard.adapters.torch.state import findings
 from procguard.snapshots import fingerprints
 from procguard.snapshots.fingerprint_format import decode, encode, fingerprint_file
@@ -39,6 +40,7 @@ class ResumeCheck:
         self._snapshots, self._ranks, self._optimizers = snapshots, ranks, optimizers
         self._recorder: StepRecorder | None = None
         self._resume: _Resume | None = None
+        self._is_low_precision = False
         self._writer = JobThread("procguard-fingerprints")
         # These also see an optimizer that the script has forgotten to pass.
         self._hooks = [
@@ -98,6 +100,8 @@ class ResumeCheck:
     def _after_update(self, optimizer: Any, *_: Any) -> None:
         if not torch.compiler.is_compiling() and self._recorder is not None:
             self._recorder.after_update(optimizer)
+            if self._resume is not None:
+                self._is_low_precision |= may_have_low_precision(optimizer)
 
     def _report(self, resume: _Resume, repeat: StepRecorder) -> None:
         own, console = Comparison(), self._snapshots.console
@@ -110,11 +114,13 @@ class ResumeCheck:
         repeat.flush(waits=True)
         if resume.first_attempt is not None and not repeat.has_failed:
             tolerance = 0.0 if _is_deterministic() else fingerprints.TOLERANCE
-            own = fingerprints.compare(resume.first_attempt, repeat.fingerprint, tolerance)
+            own = fingerprints.compare(
+                resume.first_attempt, repeat.fingerprint, tolerance, is_low_precision=self._is_low_precision
+            )
         if is_same_data is not None:
             (own.equal if is_same_data else own.different).append(DATA)
         by_rank = [Comparison(**each) for each in self._ranks.gather(asdict(own))]
-        line, differs = fingerprints.describe(resume.step, by_rank)
+        line, differs = fingerprints.describe(resume.step, by_rank, is_seeded=was_seeded())
         exit_if_warm_start_differs(self._ranks, by_rank, step_differs=differs)
         if differs:
             console.warn("resume", line)

@@ -32,6 +32,7 @@ from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.nan.watch import NanWatch
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.adapters.torch.state.job import JobState
+from procguard.adapters.torch.state.script.numbers import ScriptNumbers
 from procguard.client.progress import pause_progress, report_progress, resuming, set_hang_timeout
 from procguard.client.script_exit import script_exit
 from procguard.client.step.work import require_positive_timedelta
@@ -98,12 +99,13 @@ class Session:
         self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
         self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
+        self._numbers = ScriptNumbers()
         self.ranks = ranks or world_ranks()
         self._snapshots = Snapshotter(
             options,
             self.ranks,
             state.model,
-            lambda: {"progress": {"step": self.step}} | state.save(),
+            lambda: {"progress": {"step": self.step, "numbers": self._numbers.save()}} | state.save(),
             settings,
             exits_on_restart=self.signals.handles(signal.SIGTERM),
             may_diverge=True,
@@ -160,6 +162,7 @@ class Session:
 
     def _load(self, resumed: Resumed) -> None:
         self.step = resumed.reader.part.step
+        self._numbers.load(resumed.reader.skeleton["progress"].get("numbers", "{}"))
         self._state.load(resumed.state, resumed.reader.skeleton, self.step)
         self._resumed = resumed._replace(state={})
 
@@ -167,6 +170,7 @@ class Session:
 
     def batch_fetched(self, batch: Any) -> None:
         """Call with each batch that the training loop receives, after the ``end_step`` that precedes it."""
+        self._numbers.batch_fetched()
         self._check.batch_fetched(batch)
 
     def vote(self, step: int) -> None:
@@ -187,6 +191,9 @@ class Session:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
         self._check.compare_repeated_step()
+        self._numbers.step_ended()
+        if restarted := self._numbers.take_message():
+            self._snapshots.console.show(restarted)
         self._nan.step_ended(max(self.step + 1, step))
         report_progress(self._earlier_steps + (step := max(self.step + 1, step)))
         self._settings.report()

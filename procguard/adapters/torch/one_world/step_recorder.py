@@ -7,7 +7,7 @@ import zlib
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
 from functools import partial
 from itertools import islice
@@ -145,6 +145,21 @@ class StepRecorder:
 
     def _add_update(self, optimizer: int, rng_checksum: int, *contents: bytes) -> None:
         self.fingerprint.updates.append(Update(optimizer, rng_checksum, *contents))
+
+
+def may_have_low_precision(optimizer: Any) -> bool:
+    """Return whether 16-bit numbers may have computed the gradients. A GPU uses TF32 even by default."""
+    with suppress(Exception):  # an unusual optimizer must not end training
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if not parameter.is_cpu:
+                    return True
+                gradient = _elements(parameter.grad, BATCH_ELEMENTS)
+                if gradient is None or len(gradient.unique()) < PARAMETER_ELEMENTS:
+                    continue
+                if any((gradient.to(dtype) == gradient).all() for dtype in (torch.bfloat16, torch.float16)):
+                    return True
+    return False
 
 
 def _elements(tensor: Any, count: int) -> torch.Tensor | None:

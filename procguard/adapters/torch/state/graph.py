@@ -6,12 +6,15 @@ no object alive that supports weak references, since a script may drop a model t
 
 from __future__ import annotations
 
+import inspect
+import io
 import logging
 import sys
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -30,6 +33,10 @@ LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
 
 _OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
+_REPORTING_LIBRARIES = frozenset(["procguard", "tensorboardX", "wandb", "mlflow", "evaluate"])
+_PREPROCESSORS = frozenset(
+    ["PreTrainedTokenizerBase", "ProcessorMixin", "ImageProcessingMixin", "FeatureExtractionMixin"]
+)
 _STATELESS = (logging.Logger, type, torch.qscheme, torch.layout, torch.memory_format)
 
 
@@ -195,13 +202,38 @@ def is_defined_by_script(owner: Any, key: str) -> bool:
         "typing",
         "abc",
     }
-    return objects.library_of(type(owner)) is None and not (libraries and key.startswith("_"))
+    kind: type = type(owner)
+    is_inherited = libraries and (key.startswith("_") or key in _names_used_by_frameworks(kind))
+    return objects.library_of(kind) is None and not is_inherited
+
+
+@cache
+def _names_used_by_frameworks(kind: type) -> frozenset[str]:
+    """Return the names in the constructors of the installed base classes, which include their attributes."""
+    names: set[str] = set()
+    for base in kind.__mro__:
+        if objects.library_of(base) is not None and "__init__" in vars(base):
+            code = getattr(inspect.unwrap(vars(base)["__init__"]), "__code__", None)
+            names.update(code.co_names if code else ())
+    return frozenset(names)
 
 
 def _may_hide_state(value: Any) -> bool:
     """A function or a value that can be hashed, such as a date, can only be replaced, which is visible."""
     kind: Any = type(value)
-    if objects.library_of(kind) == "procguard":
+    if objects.library_of(kind) in _REPORTING_LIBRARIES or kind.__module__.startswith(
+        "torch.utils.tensorboard"
+    ):
+        return False
+    if kind is partial:
+        bound = [*value.args, *value.keywords.values()]
+        return any(
+            type(item) not in SCALARS and not isinstance(item, nn.Module) and _may_hide_state(item)
+            for item in bound
+        )
+    if isinstance(value, io.IOBase):
+        return not value.closed and value.readable()
+    if any(base.__name__ in _PREPROCESSORS for base in kind.__mro__):
         return False
     is_immutable = kind.__hash__ not in (None, object.__hash__) and kind.__eq__ is not object.__eq__
     is_code = hasattr(value, "__name__") if kind.__module__ in ("builtins", "abc") else False

@@ -33,6 +33,11 @@ def note_seed() -> None:
         _was_seeded = torch.initial_seed() < RANDOM_SEEDS_FROM
 
 
+def was_seeded() -> bool:
+    """Return whether the script itself has seeded PyTorch."""
+    return bool(torch.initial_seed() < RANDOM_SEEDS_FROM) if _was_seeded is None else _was_seeded
+
+
 class BaseModel(msgspec.Struct):
     """The frozen weights of a model, or all of its initial weights if none are frozen."""
 

@@ -1,0 +1,97 @@
+"""Names the script's numbers that training had changed, and that a restart has set back."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch.state.script.walk import script_variables
+from procguard.system.text import join_names
+
+DEPTH_MAX = 2
+VARIABLES_MAX = 600
+NUMBERS_MAX = 40
+NAMES_MAX = 6
+WATCHED_STEPS = 10
+FRAMEWORKS = frozenset(["torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "deepspeed"])
+"""The objects of these packages are saved, or else named by ``ForgottenState``."""
+
+
+class ScriptNumbers:
+    """A number has started over if a resumed process begins with the same value as the earlier one did.
+
+    That is never so for a reading of a clock, or for a number whose initial value the user has edited.
+    """
+
+    def __init__(self) -> None:
+        self._initial: dict[str, str] | None = None
+        self._saved: dict[str, list[str]] = {}
+        self._changed: set[str] = set()
+        self._steps_to_watch = 0
+
+    def batch_fetched(self) -> None:
+        if self._initial is None:
+            self._initial = _read()
+
+    def step_ended(self) -> None:
+        """A loop without batches is first seen inside its body, so drop its periodic values."""
+        if self._initial is None:
+            self._initial = _read()
+            self._steps_to_watch = WATCHED_STEPS
+        elif self._steps_to_watch:
+            self._steps_to_watch -= 1
+            changed = set(self._changes())
+            for label in self._changed - changed:
+                del self._initial[label]
+            self._changed = changed
+
+    def save(self) -> str:
+        """Return the initial and the current value of each changed number, as JSON."""
+        return json.dumps(dict(list(self._changes().items())[:NUMBERS_MAX]))
+
+    def load(self, record: str) -> None:
+        self._saved = json.loads(record)
+
+    def take_message(self) -> str:
+        """Call after ``step_ended``. Returns a line once per resume, if any number has started over."""
+        restarted = [
+            f"{label} from {saved} to {initial}"
+            for label, (initial, saved) in self._saved.items()
+            if (self._initial or {}).get(label) == initial
+        ]
+        self._saved = {}
+        if not restarted:
+            return ""
+        return (
+            f"The restart has set back {join_names(restarted, NAMES_MAX)}. That matters only if training or "
+            "its results depend on such a number. procguard-run --rehearse tests that."
+        )
+
+    def _changes(self) -> dict[str, list[str]]:
+        if not self._initial:
+            return {}
+        return {
+            label: [self._initial[label], value]
+            for label, value in _read().items()
+            if value != "None" and self._initial.get(label, value) != value
+        }
+
+
+def _read() -> dict[str, str]:
+    """None counts as a number, because a best score often begins with it. A GPU is never read."""
+    numbers = {}
+    with suppress(Exception):  # an unusual object must not end a healthy job
+        for variable in script_variables(DEPTH_MAX, VARIABLES_MAX, FRAMEWORKS):
+            value = variable.value
+            kind = type(value)
+            is_scalar_tensor = kind is torch.Tensor and value.is_cpu and value.ndim == 0
+            if (is_scalar_tensor and not value.requires_grad) or issubclass(kind, np.number):
+                value = value.item()
+            if value is None or type(value) is int:
+                numbers[variable.label] = str(value)
+            elif type(value) is float:
+                numbers[variable.label] = f"{value:.12g}"
+    return numbers

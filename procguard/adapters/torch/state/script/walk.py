@@ -1,0 +1,132 @@
+"""Lists the values that the running script holds, for diagnostics. Runs none of the script's code."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from itertools import islice
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from procguard.adapters.torch.internals.frames import running_frames, variables_of
+from procguard.adapters.torch.state import objects
+from procguard.adapters.torch.state.values import SCALARS
+
+ITEMS_MAX = 16
+_NOT_SEARCHED = frozenset({"procguard", "tqdm", "rich", "numpy", *sys.stdlib_module_names})
+
+
+class Variable(NamedTuple):
+    path: str
+    """An expression, such as ``saver.best``."""
+    place: str
+    """The name of the source file, and that of the function if the file has two such variables."""
+    value: Any
+    depth: int = 0
+
+    @property
+    def label(self) -> str:
+        return f"`{self.path}` ({self.place})"
+
+
+def script_variables(
+    depth_max: int, count_max: int, skipped: Container[str | None] = ()
+) -> Iterator[Variable]:
+    """Yield the variables of the script's running functions, and then what they hold, nearest first.
+
+    The objects of the packages in ``skipped`` are not searched.
+    """
+    pending = deque(_roots())
+    count = len(pending)
+    seen: set[int] = set()
+    while pending:
+        variable = pending.popleft()
+        value = variable.value
+        if type(value) in SCALARS:
+            yield variable
+            continue
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        yield variable
+        if variable.depth < depth_max and count < count_max:
+            members = list(islice(_members(variable, skipped), count_max - count))
+            count += len(members)
+            pending += members
+
+
+def _roots() -> Iterator[Variable]:
+    taken: set[tuple[str, str]] = set()
+    files: set[str] = set()
+    for frame in reversed(list(running_frames())):
+        if not _is_of_script(frame.f_globals.get("__name__")):
+            continue
+        code = frame.f_code
+        scopes = [] if code.co_filename in files else [dict(frame.f_globals)]
+        files.add(code.co_filename)
+        if code.co_name != "<module>":
+            scopes.append(variables_of(frame))
+        file = os.path.basename(code.co_filename)
+        for scope in scopes:
+            for name, value in scope.items():
+                if not name.startswith("__"):
+                    yield Variable(name, f"{file}, {code.co_name}" if (name, file) in taken else file, value)
+                    taken.add((name, file))
+
+
+def _members(owner: Variable, skipped: Container[str | None]) -> Iterator[Variable]:
+    """Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load."""
+    value = owner.value
+    kind = type(value)
+    members: dict[str, Any] = {}
+    if issubclass(kind, dict):
+        items = list(islice(dict.items(value), 4 * ITEMS_MAX))
+        members = {f"[{key!r}]": item for key, item in items if type(key) in SCALARS}
+    elif kind in (list, tuple, deque):
+        if len(value) <= ITEMS_MAX:
+            members = {f"[{index}]": item for index, item in enumerate(list(value))}
+    elif (library := _library_of(value)) not in skipped:
+        hidden = "_" if library else "__"
+        attributes = _attributes(value, library).items()
+        members = {f".{key}": item for key, item in attributes if not str(key).startswith(hidden)}
+    for suffix, member in members.items():
+        yield Variable(owner.path + suffix, owner.place, member, owner.depth + 1)
+
+
+def _library_of(value: Any) -> str | None:
+    kind = type(value)
+    if kind in objects.NAMESPACES:
+        return None
+    if kind is ModuleType:
+        return objects.library_of_module(str(vars(value).get("__name__")))
+    is_code = kind is FunctionType or issubclass(kind, type)
+    return objects.library_of_module(str(value.__module__ if is_code else kind.__module__))
+
+
+def _attributes(value: Any, library: str | None) -> dict[str, Any]:
+    kind = type(value)
+    if library in _NOT_SEARCHED or (library and issubclass(kind, (ModuleType, FunctionType, type))):
+        return {}
+    only_displays = library and kind.__name__.endswith(("ProgressBar", "ProgressCallback", "Timer"))
+    if only_displays or not kind.__dictoffset__:
+        return {}
+    try:
+        attributes = dict(object.__getattribute__(value, "__dict__"))
+    except (AttributeError, TypeError):
+        return {}
+    if kind is FunctionType:
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # not assigned yet
+                attributes[name] = cell.cell_contents
+    if isinstance(attributes.get("_modules"), dict):  # most private attributes of a module are PyTorch's
+        own = {key: item for key, item in attributes.items() if key[0] != "_" or type(item) in (int, float)}
+        return own | dict(attributes["_modules"])
+    return attributes
+
+
+def _is_of_script(module: object) -> bool:
+    name = str(module)
+    return objects.library_of_module(name) is None and not name.startswith("_procguard_hook")
