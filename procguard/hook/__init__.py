@@ -7,6 +7,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
+- ``sources`` records the user's code, so that a restart can name what was edited.
 - ``teardown`` shortens the exit after an exception.
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
@@ -49,6 +50,10 @@ def install() -> None:
         from . import teardown
 
         atexit.register(teardown.skip_collection_after_exception)
+    if settings["prefix"].endswith("/0"):
+        from . import sources
+
+        sources.record_sources(os.path.dirname(settings["prefix"]))
     is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
     if settings.get("auto_prepare") or settings.get("reports_updates") or is_replicated:
         from . import joining

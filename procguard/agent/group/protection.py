@@ -6,6 +6,7 @@ import re
 import time
 from typing import NamedTuple
 
+from procguard.agent.group.edited_sources import EditedSources
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, root_cause
@@ -76,6 +77,7 @@ class ProtectionWatch:
         self._plan, self._state, self._hook = plan, state, hook
         self._snapshots, self._console = snapshots, console
         self._is_watching = bool(plan.checkpoint_dir and not plan.replicas)
+        self._sources = EditedSources(hook.directory)
         self._evidence = Evidence()
         self._began_at: float | None = None
         self._poll_at = 0.0
@@ -98,6 +100,9 @@ class ProtectionWatch:
         """Call periodically, and at the end."""
         for topic, text in self._snapshots.warnings.copy().items():
             self._console.set_warning(topic, text)
+        if edited := self._sources.take_warning():
+            log_lines([event_line(None, edited)])
+            self._console.set_warning("edited sources", edited)
         if self._is_watching and self._snapshots.is_in_use:
             self._is_watching = False
             self._console.set_warning(TOPIC, "")

@@ -89,6 +89,10 @@ class WorkerHook:
                     ) from None
                 _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
 
+    @property
+    def directory(self) -> Path | None:
+        return self._directory
+
     def begin_round(self) -> None:
         """Delete the sockets and other files that the previous round's hooks left behind."""
         for path in self._directory.glob("[0-9]*") if self._directory else ():
