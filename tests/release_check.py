@@ -18,6 +18,7 @@ from procguard.system.kernel_calls import sched_getaffinity
 
 TEST_PATHS = {
     "one-world": ["tests/adapters/torch/one_world", "tests/adapters/auto", "tests/no_harm"],
+    "rehearsal": ["tests/rehearsal"],
     "loop-table": ["tests/adapters/table"],
     "adapters": ["tests/adapters"],
     "launcher": ["tests/agent", "tests/hook", "tests/snapshots"],

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -241,6 +241,20 @@ def kill_tagged(directory: Path) -> None:
             with suppress(psutil.Error):  # the process may have already exited
                 process.kill()
         time.sleep(0.02)
+
+
+@contextmanager
+def running_tagged(
+    command: Sequence[str], environment: dict[str, str], log: Path, cwd: Path | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a module with a tagged environment, and kill all of its processes at the end of the block."""
+    with log.open("ab") as output:
+        helper = HelperProcess(*command, stdout=output, stderr=output, cwd=cwd, env=environment)
+    try:
+        yield helper.process
+    finally:
+        kill_tagged(Path(environment[RUN_TAG_ENV_VAR]))
+        helper.close()
 
 
 def free_port() -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from procguard.demo.processes import kill_tagged, tagged_environment
+from procguard.demo.processes import running_tagged, tagged_environment
 from procguard.errors import ProcGuardError
 from procguard.selftest.records import (
     AUTO,
@@ -24,7 +24,7 @@ from procguard.selftest.records import (
 )
 from procguard.selftest.results import matches
 from procguard.system.decoding import resolved
-from procguard.system.helper_process import HelperProcess, describe_exit
+from procguard.system.helper_process import describe_exit
 
 TRAINER = "procguard.selftest.trainer"
 PROGRESS_TIMEOUT_S = 10
@@ -119,11 +119,6 @@ class Job:
         directory = self._directory
         # A killed job leaves temporary files. The jobs also share the compiler's cache there.
         environment = tagged_environment(directory) | environment | {"TMPDIR": str(directory.parent)}
-        with self._log.open("ab") as log:
-            helper = HelperProcess(*command, stdout=log, stderr=log, cwd=directory, env=environment)
-        self.launcher = helper.process
-        try:
+        with running_tagged(command, environment, self._log, directory) as launcher:
+            self.launcher = launcher
             yield
-        finally:
-            kill_tagged(directory)
-            helper.close()

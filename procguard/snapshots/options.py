@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import zlib
 from dataclasses import dataclass, fields
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
-from procguard.env import TrainerSettings
+from procguard.env import REHEARSAL, TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.layouts import MANIFEST
 from procguard.snapshots.slots import SLOTS_MAX
@@ -69,7 +71,7 @@ class CheckpointOptions:
                 f"checkpoint_dir is {directory!r}; use the path of a mounted directory or a bucket's URL"
             )
         try:
-            location = locate(name)
+            location = locate(_outside_of_real_job(name))
         except UsageError as error:
             raise UsageError(f"checkpoint_dir {error}") from None
         if isinstance(location, BucketUrl):
@@ -88,6 +90,17 @@ class CheckpointOptions:
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers
         return wanted if survives_restart else min(wanted, 1)
+
+
+def _outside_of_real_job(name: str) -> str:
+    """In a rehearsal, replace a directory that the script has named by one of the rehearsal's own."""
+    run = REHEARSAL.read(os.environ)
+    if not isinstance(run, Path):
+        return name
+    path = name if "://" in name else os.path.realpath(name)
+    if Path(path).is_relative_to(run):
+        return name
+    return str(run / "checkpoints" / f"{zlib.crc32(os.fsencode(path)):08x}")
 
 
 def _is_count(value: Any, least: int) -> bool:

@@ -51,7 +51,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     level = "WARNING"
     try:
         with ctrl_c.Interruptible():
-            line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
+            words = sys.argv[1:] if arguments is None else arguments
+            line = parse(words, os.environ)
+            if line.options["rehearse"]:
+                os.execv(sys.executable, [sys.executable, "-m", "procguard.rehearsal", *words])
             with log_output(LOG_FORMAT, level := log_level(os.environ), shared_after=1), launch_directory():
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()

@@ -65,6 +65,13 @@ OPTIONS = (
         "Make the script's Transformers and Lightning trainers fault tolerant, without changes to its code.",
     ),
     Option(
+        "rehearse",
+        COMMON,
+        "Run a shortened job with and without faults, and compare its weights and files. {out} in the "
+        "script's arguments becomes a new directory for each run. Exits with 0 if they match, 1 if they "
+        "differ, and 3 if the result is inconclusive.",
+    ),
+    Option(
         "replicas",
         COMMON,
         "Run N fault-tolerant replica groups of --nproc-per-node workers per node, and restart only a group "

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -51,7 +51,7 @@ from procguard.adapters.torch.state.model import ModelState
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.format import ONE_REPLICA, Job
+from procguard.snapshots.format import ONE_REPLICA, Chunk, Job
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.schedule import OVERHEAD, Plan
 from procguard.snapshots.slots import Slot
@@ -67,6 +67,12 @@ class Saved(NamedTuple):
     name: str
     slot: Slot | None
     is_checkpoint: bool
+    chunks: Sequence[Chunk] = ()
+
+    @property
+    def size(self) -> int:
+        """The bytes of this rank's tensors."""
+        return sum({chunk.start: chunk.length for chunk in self.chunks if not chunk.is_spare}.values())
 
 
 class Snapshotter:
@@ -285,7 +291,8 @@ class Snapshotter:
         elif decision.write_checkpoint:
             self._writes.begin(step, snapshot.read, is_live=False)
         slot = None if snapshot is None else snapshot.buffer.slot
-        self.just_saved = Saved(state.metadata.part.snapshot, slot, decision.write_checkpoint)
+        part = state.metadata.part
+        self.just_saved = Saved(part.snapshot, slot, decision.write_checkpoint, part.chunks)
         if self._protection is not None:
             self._protection.saved(state, is_copied=may_save and (buffer is None or snapshot is not None))
 

@@ -1,0 +1,118 @@
+"""Compares the run that had faults with the references.
+
+Anything in which two references differ is noise, and says nothing about a resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from procguard.rehearsal.numbering import first_resumed
+from procguard.rehearsal.records import Output, Run, Update
+
+WEIGHTS = "weights"
+BATCHES = "batches"
+RATES = "learning rates"
+LENGTH = "number of updates"
+INITIAL_WEIGHTS = "initial weights"
+_FIELDS = {WEIGHTS: "after", BATCHES: "batch", RATES: "rates"}
+
+
+class Difference(NamedTuple):
+    update: int
+    rank: int
+    aspects: list[str]
+    """Names such as ``BATCHES``. Empty if the resume began with weights that the job never had."""
+
+
+class OutputComparison(NamedTuple):
+    equal: list[str]
+    problems: list[str]
+    skipped: list[str]
+    """Logs, and files that differ between the references."""
+    extra: list[str]
+
+
+def reproducible_aspects(references: Sequence[Run]) -> list[str]:
+    """Return what the references have recorded and agree in. A single one agrees with itself."""
+    first = references[0].by_rank()
+    second = references[-1].by_rank()
+    pairs = [pair for rank in first for pair in zip(first[rank], second.get(rank, ()), strict=False)]
+    aspects = [
+        aspect
+        for aspect, field in _FIELDS.items()
+        if any(getattr(one, field) for one, _ in pairs)
+        and all(getattr(one, field) == getattr(other, field) for one, other in pairs)
+    ]
+    if lengths_of(references[0]) == lengths_of(references[-1]):
+        aspects.append(LENGTH)
+    if all(one.before == other.before for one, other in pairs if one.number == 1):
+        aspects.append(INITIAL_WEIGHTS)
+    return aspects
+
+
+def lengths_of(run: Run) -> dict[int, int]:
+    """Return the number of each rank's last update."""
+    return {attempt.rank: attempt.updates[-1].number for attempt in run.attempts}
+
+
+def first_difference(reference: Run, run: Run, faults: int, aspects: Sequence[str]) -> Difference | None:
+    """Return the first update that differs on any rank, in the attempt after that many faults."""
+    expected = reference.by_rank()
+    by_rank = [
+        _first_difference_of(rank, expected.get(rank, []), updates, aspects)
+        for rank, updates in run.by_rank(faults).items()
+    ]
+    # One rank's other batch changes the weights of all ranks, so prefer the rank with more differences.
+    return min(
+        filter(None, by_rank), key=lambda found: (found.update, -len(found.aspects), found.rank), default=None
+    )
+
+
+def _first_difference_of(
+    rank: int, expected: Sequence[Update], updates: Sequence[Update], aspects: Sequence[str]
+) -> Difference | None:
+    resumed = first_resumed(updates)
+    for update in updates:
+        if update.is_lost:
+            return Difference(update.number, rank, [])
+        if update.number > len(expected):
+            return None
+        differing = [
+            aspect
+            for aspect, field in _FIELDS.items()
+            if aspect in aspects and getattr(update, field) != getattr(expected[update.number - 1], field)
+        ]
+        # Behind a prefetcher, the last batch that was loaded may be one that the resume has skipped.
+        is_doubtful = differing == [BATCHES] and update is resumed
+        if WEIGHTS in differing or (differing and WEIGHTS not in aspects and not is_doubtful):
+            return Difference(update.number, rank, differing)
+    return None
+
+
+def compare_outputs(references: Sequence[Run], run: Run) -> OutputComparison:
+    first = references[0].outputs
+    second = references[-1].outputs
+    result = OutputComparison([], [], [], sorted(run.outputs.keys() - first.keys()))
+    for name, expected in sorted(first.items()):
+        if expected.is_log or name not in second:
+            result.skipped.append(name)
+        elif name not in run.outputs:
+            result.problems.append(f"{name} is missing")
+        elif part := _first_other_part(expected, second[name], run.outputs[name]):
+            result.problems.append(f"{name} differs in {part}")
+        elif expected == second[name]:
+            result.equal.append(name)
+        else:
+            result.skipped.append(name)
+    return result
+
+
+def _first_other_part(first: Output, second: Output, actual: Output) -> str:
+    if first != second and first.parts.keys() != actual.parts.keys():
+        return ""  # in a log with repeated steps, the lines cannot be paired
+    for name in first.parts | actual.parts:
+        if first.parts.get(name) == second.parts.get(name) != actual.parts.get(name):
+            return name
+    return ""

@@ -1,0 +1,63 @@
+"""The files of one run, through which the rehearsal and its probes communicate."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from procguard.rehearsal.records import Attempt, Instructions, Update
+from procguard.system.decoding import resolved
+
+
+class RunDirectory:
+    """A trace is one process's JSON lines: an ``Attempt``, and then its updates."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.out = path / "out"
+        self.log = path / "console.log"
+        self.checkpoints = path / "checkpoints"
+        self._probes = path / "probes"
+        self._attempts: dict[Path, Attempt] = {}
+        self._offsets: dict[Path, int] = {}
+
+    def create(self, instructions: Instructions) -> None:
+        self.out.mkdir(parents=True)
+        self._probes.mkdir()
+        (self._probes / "instructions.json").write_bytes(msgspec.json.encode(instructions))
+
+    def instructions(self) -> Instructions:
+        content = (self._probes / "instructions.json").read_bytes()
+        return msgspec.json.decode(content, type=resolved(Instructions))
+
+    def record_fault(self, index: int) -> None:
+        (self._probes / f"fault-{index}").touch()
+
+    def count_faults(self) -> int:
+        return len(list(self._probes.glob("fault-*")))
+
+    def begin_trace(self, attempt: Attempt) -> BinaryIO:
+        trace = (self._probes / f"{time.monotonic_ns():020}-{attempt.rank}.jsonl").open("ab", buffering=0)
+        trace.write(msgspec.json.encode(attempt) + b"\n")
+        return trace
+
+    def attempts(self, rank: int | None = None) -> list[Attempt]:
+        """Return the attempts that have made an update. Reads only what is new since the last call."""
+        paths = sorted(self._probes.glob(f"*-{'*' if rank is None else rank}.jsonl"))
+        for path in paths:
+            self._read_new_lines(path)
+        attempts = [self._attempts[path] for path in paths if path in self._attempts]
+        return [attempt for attempt in attempts if attempt.updates]
+
+    def _read_new_lines(self, path: Path) -> None:
+        with path.open("rb") as trace:
+            trace.seek(self._offsets.get(path, 0))
+            while (line := trace.readline()).endswith(b"\n"):
+                self._offsets[path] = trace.tell()
+                if path in self._attempts:
+                    self._attempts[path].updates.append(msgspec.json.decode(line, type=resolved(Update)))
+                else:
+                    self._attempts[path] = msgspec.json.decode(line, type=resolved(Attempt))

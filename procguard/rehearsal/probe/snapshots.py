@@ -1,0 +1,67 @@
+"""Places a snapshot before each kill, and measures all snapshots.
+
+A short job takes so few snapshots that every resume would otherwise begin in its first steps.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from procguard.rehearsal.probe.tracer import Tracer
+
+FORCED_UPDATES = 4
+"""A step may have several updates, and a first resume needs two snapshots."""
+
+
+class SnapshotSteering:
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+        self._is_ending_step = False
+
+    def install(self, session_module: Any) -> None:
+        from procguard.snapshots.schedule import Schedule
+
+        self._watch_step_ends(session_module.Session)
+        self._steer_votes(Schedule)
+        self._measure(session_module.Snapshotter)
+
+    def _watch_step_ends(self, session_class: Any) -> None:
+        original = session_class.end_step
+
+        def end_step(*args: Any, **kwargs: Any) -> None:
+            self._is_ending_step = True
+            try:
+                original(*args, **kwargs)
+            finally:
+                self._is_ending_step = False
+
+        session_class.end_step = end_step
+
+    def _steer_votes(self, schedule_class: Any) -> None:
+        original = schedule_class.vote
+
+        def vote(schedule: Any, *args: Any, **kwargs: Any) -> Any:
+            own = original(schedule, *args, **kwargs)
+            fault = self._tracer.fault
+            if fault is None or schedule._snapshot_every is not None:
+                return own
+            # A Trainer votes before its update.
+            update = self._tracer.last if self._is_ending_step else self._tracer.last + 1
+            if update <= fault.snapshot - FORCED_UPDATES:
+                return own
+            return own._replace(skip_snapshot=update > fault.snapshot)
+
+        schedule_class.vote = vote
+
+    def _measure(self, snapshotter_class: Any) -> None:
+        original = snapshotter_class._save
+
+        def save(snapshotter: Any, *args: Any) -> None:
+            began_at = time.monotonic()
+            original(snapshotter, *args)
+            if snapshotter.just_saved is not None:
+                self._tracer.pause_s = time.monotonic() - began_at
+                self._tracer.snapshot_bytes = snapshotter.just_saved.size
+
+        snapshotter_class._save = save

@@ -1,0 +1,152 @@
+"""Records each optimizer update of one process, and injects the next fault."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+import zlib
+from functools import cached_property
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+
+from procguard.rehearsal.directory import RunDirectory
+from procguard.rehearsal.numbering import Numbering
+from procguard.rehearsal.probe.checksums import full_checksum
+from procguard.rehearsal.probe.passes import Passes
+from procguard.rehearsal.records import Attempt, FaultKind, Instructions, Update
+
+SIGNAL_TIMEOUT_S = 30.0
+POLL_S = 0.05
+
+
+class Tracer:
+    """Of nested optimizers, only the innermost one's step counts as an update.
+
+    Attributes:
+        fault: the fault that ends this attempt, if one is left.
+        last: the number of the last update.
+        snapshot_bytes, pause_s: recorded with the next update.
+    """
+
+    def __init__(self, directory: RunDirectory, instructions: Instructions, passes: Passes) -> None:
+        self._directory = directory
+        self._instructions = instructions
+        self._passes = passes
+        self._earlier_faults = directory.count_faults()
+        self.fault = next(iter(instructions.faults[self._earlier_faults :]), None)
+        self.last = 0
+        self.snapshot_bytes = 0
+        self.pause_s = 0.0
+        self._is_warm = bool(getattr(sys.modules.get("_procguard_hook.trial"), "pending", None))
+        self._begun: Update | None = None
+        self._variables: dict[str, str] = {}
+        self._recorded_variables: dict[str, str] = {}
+
+    def install(self, module: Any) -> None:
+        from torch._compile import _disable_dynamo
+
+        def before_update(optimizer: Any, *_: Any) -> None:
+            self._before_update(optimizer)
+
+        def after_update(optimizer: Any, *_: Any) -> None:
+            self._after_update(optimizer)
+
+        module.register_optimizer_step_pre_hook(_disable_dynamo(before_update))
+        module.register_optimizer_step_post_hook(_disable_dynamo(after_update))
+
+    @cached_property
+    def _rank(self) -> int:
+        import torch.distributed as dist
+
+        return int(dist.get_rank() if dist.is_initialized() else os.environ.get("RANK", "0"))
+
+    @cached_property
+    def _numbering(self) -> Numbering:
+        def updates_in(directory: RunDirectory) -> list[Update]:
+            return [update for attempt in directory.attempts(self._rank) for update in attempt.updates]
+
+        reference = RunDirectory(Path(self._instructions.reference))
+        return Numbering(updates_in(self._directory), updates_in(reference))
+
+    @cached_property
+    def _trace(self) -> BinaryIO:
+        return self._directory.begin_trace(Attempt(self._rank, self._earlier_faults, self._is_warm))
+
+    def _before_update(self, optimizer: Any) -> None:
+        from procguard.rehearsal.probe.variables import describe_variables
+
+        if _is_initializing_state():
+            return
+        rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        self._begun = Update(_weights(optimizer), 0, self._passes.batch, zlib.crc32(str(rates).encode()))
+        self._variables = describe_variables()
+
+    def _after_update(self, optimizer: Any) -> None:
+        if (update := self._begun) is None:
+            return
+        self._begun = None
+        update.after = _weights(optimizer)
+        update.begins_epoch = self._passes.take_epoch_start()
+        update.variables = {
+            label: value
+            for label, value in self._variables.items()
+            if self._recorded_variables.get(label) != value
+        }
+        self._recorded_variables |= update.variables
+        update.snapshot_bytes = self.snapshot_bytes
+        update.pause_s = self.pause_s
+        self.snapshot_bytes = 0
+        self._numbering.assign(update)
+        self.last = update.number
+        self._trace.write(msgspec.json.encode(update) + b"\n")
+        self._inject_if_due()
+
+    def _inject_if_due(self) -> None:
+        fault = self.fault
+        if fault is None or self.last < fault.update or self._rank != self._instructions.victim:
+            return
+        self.fault = None
+        if fault.kind is FaultKind.PREEMPTION:
+            self._await_preemption()
+        else:
+            self._directory.record_fault(self._earlier_faults)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def _await_preemption(self) -> None:
+        """Hold training until the launcher has passed on its SIGTERM, or a fast job would finish first."""
+        handler = signal.getsignal(signal.SIGTERM)
+        if handler is None or threading.current_thread() is not threading.main_thread():
+            self._directory.record_fault(self._earlier_faults)
+            return
+        received: list[int] = []
+        signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+        try:
+            self._directory.record_fault(self._earlier_faults)
+            deadline = time.monotonic() + SIGNAL_TIMEOUT_S
+            while not received and time.monotonic() < deadline:
+                time.sleep(POLL_S)
+            time.sleep(POLL_S)  # for the signals to the other ranks
+        finally:
+            signal.signal(signal.SIGTERM, handler)
+        signal.raise_signal(signal.SIGTERM)
+
+
+def _weights(optimizer: Any) -> int:
+    return full_checksum(parameter for group in optimizer.param_groups for parameter in group["params"])
+
+
+def _is_initializing_state() -> bool:
+    """Return whether this step only creates the optimizer's state, as these libraries do before a load."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith("torch.distributed.checkpoint"):
+            return True
+        if module.startswith("deepspeed") and frame.f_code.co_name == "initialize_optimizer_states":
+            return True
+    return False

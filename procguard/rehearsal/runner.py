@@ -1,0 +1,95 @@
+"""Runs the job once with the real launcher, and relaunches it after the preemption."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Callable
+
+from procguard.agent.command_line.options import CommandLine
+from procguard.demo.processes import running_tagged
+from procguard.rehearsal.comparison import lengths_of
+from procguard.rehearsal.directory import RunDirectory
+from procguard.rehearsal.launches import launcher_arguments, launcher_environment
+from procguard.rehearsal.outputs import read_outputs
+from procguard.rehearsal.records import FaultKind, Instructions, Run
+from procguard.system.text import format_duration
+
+POLL_S = 0.1
+RESTART_ALLOWANCE_S = 180.0
+"""A run hangs if it makes no update for this long, plus twice the time of the whole reference."""
+
+
+class Runner:
+    """One run. With a ``reference``, it ends a job that hangs or never finishes."""
+
+    def __init__(
+        self,
+        line: CommandLine,
+        directory: RunDirectory,
+        instructions: Instructions,
+        reference: Run | None,
+        show_progress: Callable[[int], None],
+    ) -> None:
+        self._line = line
+        self._directory = directory
+        self._instructions = instructions
+        self._reference = reference
+        self._show_progress = show_progress
+        self._run = Run([])
+        self._was_preempted = False
+
+    def run(self) -> Run:
+        began_at = time.monotonic()
+        self._directory.create(self._instructions)
+        try:
+            self._launch()
+            if self._was_preempted and not self._run.stopped_for:
+                self._launch()
+        finally:
+            shutil.rmtree(self._directory.checkpoints, ignore_errors=True)
+        self._run.duration_s = time.monotonic() - began_at
+        self._run.outputs = read_outputs(self._directory.out)
+        return self._run
+
+    def _launch(self) -> None:
+        directory = self._directory
+        arguments = launcher_arguments(self._line, directory, len(self._instructions.faults))
+        environment = launcher_environment(os.environ, directory)
+        with running_tagged(["procguard.agent", *arguments], environment, directory.log) as launcher:
+            self._watch(launcher)
+
+    def _watch(self, launcher: subprocess.Popen[bytes]) -> None:
+        run = self._run
+        recorded = 0
+        updated_at = time.monotonic()
+        while not run.stopped_for:
+            time.sleep(POLL_S)
+            exit_code = launcher.poll()
+            run.attempts = self._directory.attempts()
+            run.faults = self._directory.count_faults()
+            if exit_code is not None:
+                run.exit_code = exit_code
+                return
+            injected = self._instructions.faults[: run.faults]
+            if injected and injected[-1].kind is FaultKind.PREEMPTION and not self._was_preempted:
+                self._was_preempted = True
+                launcher.terminate()
+            if (count := sum(len(attempt.updates) for attempt in run.attempts)) != recorded:
+                recorded = count
+                updated_at = time.monotonic()
+            reached = max(lengths_of(run).values(), default=0)
+            self._show_progress(reached)
+            run.stopped_for = self._reason_to_stop(reached, time.monotonic() - updated_at)
+
+    def _reason_to_stop(self, reached: int, idle_s: float) -> str:
+        if self._reference is None:
+            return ""
+        expected = max(lengths_of(self._reference).values())
+        if reached > 2 * expected:
+            return f"more than {2 * expected} updates instead of {expected}."
+        if idle_s > RESTART_ALLOWANCE_S + 2 * self._reference.duration_s:
+            return f"the job hung for {format_duration(idle_s)} after update {reached}."
+        return ""

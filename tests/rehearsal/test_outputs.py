@@ -1,0 +1,81 @@
+"""Output files are compared by what they mean, and a rehearsal's command reaches no real job."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from procguard.agent.command_line.options import parse
+from procguard.errors import UsageError
+from procguard.rehearsal import launches
+from procguard.rehearsal.directory import RunDirectory
+from procguard.rehearsal.outputs import read_outputs
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_equal"),
+    [
+        ('{"accuracy": 0.9, "train_runtime": 1}', '{"train_runtime": 7, "accuracy": 0.9}', True),
+        ('{"accuracy": 0.9, "train_runtime": 1}', '{"accuracy": 0.8, "train_runtime": 1}', False),
+        ("1 0.5\n2 0.4\n", "1 0.5\n2 0.4\n2 0.4\n", True),
+        ("12:00 loss 0.5\n", "12:01 loss 0.5\n12:01 resumed\n", True),
+        ("step,time\n1,0\n2,0\n", "step,time\n1,0\n2,4\n", True),
+        ("took 0.1s\nbest epoch 1\n", "took 0.7s\nbest epoch 1\n", True),
+        ("took 0.1s\nbest epoch 1\n", "took 0.1s\nbest epoch 3\n", False),
+    ],
+)
+def test_times_and_repeated_lines_are_left_out(tmp_path, first, second, is_equal):
+    (tmp_path / "first").write_text(first)
+    (tmp_path / "second").write_text(second)
+    outputs = read_outputs(tmp_path)
+    assert (outputs["first"] == outputs["second"]) == is_equal
+
+
+def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
+    torch = pytest.importorskip("torch")
+
+    class MakesDirectory:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    weight = torch.arange(12.0).view(3, 4).bfloat16()
+    torch.save({"weight": weight[1:].clone(), "other": MakesDirectory()}, tmp_path / "plain")
+    torch.save({"weight": weight.T.contiguous().T[1:]}, tmp_path / "view")
+    torch.save({"weight": weight[:2]}, tmp_path / "different")
+    torch.save(torch.nn.Linear(2, 2), tmp_path / "module")
+    outputs = read_outputs(tmp_path)
+    assert outputs["plain"] == outputs["view"] != outputs["different"]
+    assert list(outputs["plain"].parts) == ["weight"] and len(outputs["module"].parts) == 2
+    assert not (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("--replicas 2 -m train {out}", "does not support replicas"),
+        ("--nnodes 1:2 -m train {out}", "runs on one node"),
+        ("-m train --output real", "Pass {out}"),
+        ("--checkpoint-dir real -m train --output=real/models", "is in the real job's --checkpoint-dir"),
+    ],
+)
+def test_a_command_that_cannot_be_rehearsed_is_rejected(command, problem):
+    with pytest.raises(UsageError, match=problem):
+        launches.validate(parse(command.split(), {}), {})
+
+
+def test_a_run_keeps_the_users_options_except_for_those_of_the_real_job(tmp_path):
+    inherited = {
+        "PET_WEBHOOK_URL": "http://127.0.0.1/hook",
+        "PET_NPROC_PER_NODE": "3",
+        "WANDB_MODE": "online",
+    }
+    line = parse(["--rehearse", "--auto-prepare", "--rdzv-id=real", "-m", "train", "--to={out}"], inherited)
+    directory = RunDirectory(tmp_path)
+    environment = launches.launcher_environment(inherited, directory)
+    assert environment["WANDB_MODE"] == "disabled"
+    for faults in (0, 4):
+        derived = parse(launches.launcher_arguments(line, directory, faults), environment)
+        assert derived.given.isdisjoint(["rehearse", "webhook_url", "rdzv_id"])
+        assert (derived.options["nproc_per_node"], derived.options["auto_prepare"]) == (3, bool(faults))
+        assert derived.arguments == (f"--to={directory.out}",)
