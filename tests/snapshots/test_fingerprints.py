@@ -58,3 +58,20 @@ def test_a_damaged_or_stale_record_is_ignored():
     assert decode(stored, "s") == step()
     assert decode(stored, "another snapshot") is None
     assert all(decode(stored[:length], "s") is None for length in range(len(stored)))
+
+
+@pytest.mark.parametrize(
+    ("gradients", "differs"), [([1.25, 0.75], False), ([0.8, 0.8], True), ([1.0, -1.0], True)]
+)
+def test_low_precision_excuses_noise_but_not_a_factor_or_another_direction(gradients, differs):
+    def with_gradients(values):
+        return Fingerprint("s", [1], [Update(0, 7, b"", b"", array("f", values).tobytes(), b"")], b"rate")
+
+    pair = with_gradients([1.0, 1.0]), with_gradients(gradients)
+    assert compare(*pair, 0.05).different
+    assert bool(compare(*pair, 0.05, is_low_precision=True).different) == differs
+
+
+def test_a_seeded_script_is_not_told_to_set_seeds():
+    line, differs = describe(384, [compare(step(), step(2), 0.05)], is_seeded=True)
+    assert differs and "seed" not in line.lower()

@@ -148,7 +148,7 @@ class StepRecorder:
 
 
 def may_have_low_precision(optimizer: Any) -> bool:
-    """Return whether 16-bit numbers may have computed the gradients. A GPU uses TF32 even by default."""
+    """Return whether the gradients may have come from bfloat16. On a GPU, assume that they have."""
     with suppress(Exception):  # an unusual optimizer must not end training
         for group in optimizer.param_groups:
             for parameter in group["params"]:
@@ -157,7 +157,7 @@ def may_have_low_precision(optimizer: Any) -> bool:
                 gradient = _elements(parameter.grad, BATCH_ELEMENTS)
                 if gradient is None or len(gradient.unique()) < PARAMETER_ELEMENTS:
                     continue
-                if any((gradient.to(dtype) == gradient).all() for dtype in (torch.bfloat16, torch.float16)):
+                if (gradient.bfloat16() == gradient).all():
                     return True
     return False
 

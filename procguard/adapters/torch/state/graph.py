@@ -161,7 +161,7 @@ class ObjectGraph:
                 self._name(path, each)
                 # A script can also attach an iterator to a model that a library has defined.
                 is_attached = hasattr(type(each), "__next__") and isinstance(owner, nn.Module)
-                if is_attached or (is_defined_by_script(owner, key) and _may_hide_state(each)):
+                if (is_attached or is_defined_by_script(owner, key)) and _may_hide_state(each):
                     self.unexamined.append(f"{path} ({type(each).__name__})")
 
     def _objects_in(self, path: str, value: Any, limit: int, nesting: int = 0) -> Iterator[tuple[str, Any]]:

@@ -61,9 +61,9 @@ def script_variables(
 def _roots() -> Iterator[Variable]:
     taken: set[tuple[str, str]] = set()
     files: set[str] = set()
-    for frame in reversed(list(running_frames())):
-        if not _is_of_script(frame.f_globals.get("__name__")):
-            continue
+    # A reference to this function's own frame would form a cycle, and keep the script's tensors alive.
+    frames = [frame for frame in running_frames() if _is_of_script(frame.f_globals.get("__name__"))]
+    for frame in reversed(frames):
         code = frame.f_code
         scopes = [] if code.co_filename in files else [dict(frame.f_globals)]
         files.add(code.co_filename)
