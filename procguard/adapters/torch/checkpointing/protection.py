@@ -28,6 +28,8 @@ class RestoreCheck(NamedTuple):
     """Raises if a resume would reject the snapshot. Returns the names of the values that it lacks."""
     raises_at_start: bool
     """Whether the script chose its state, so that a failure of the job's first snapshot is its error."""
+    caveat: Callable[[], str] = str
+    """Returns why this rank's resume from its latest snapshot may not be exact, or an empty string."""
 
 
 class Protection:
@@ -53,6 +55,7 @@ class Protection:
         """The newest step that the job could resume from."""
         self._is_checked = self._has_warned = self._is_unrestorable = False
         self._pause_length = self._steps_to_skip = 0
+        self._caveat = ""
 
     def skips_step(self) -> bool:
         """Return whether this step saves nothing. A failed snapshot takes time, and usually fails again."""
@@ -82,7 +85,9 @@ class Protection:
         if state.obstacle:
             self._warn(f"its snapshots cannot be restored: {state.obstacle}")
             return
-        if not self._is_checked and not self._check_first(state.metadata.part, is_copied):
+        if self._is_checked:
+            self._mention(self._check.caveat())
+        elif not self._check_first(state.metadata.part, is_copied):
             return
         if is_copied and not self._is_unrestorable:
             self.step = step
@@ -103,7 +108,9 @@ class Protection:
             self._warn(f"its snapshots cannot be restored: {problem}")
             return True
         self._console.withdraw(self._topic)  # an earlier attempt may have warned
-        if self._outlives_process and not (self.step and TrainerSettings.read().restart_count):
+        self._mention(max(self._ranks.gather(self._check.caveat())))
+        is_restarted = self.step and TrainerSettings.read().restart_count
+        if self._outlives_process and not (is_restarted or self._caveat):
             text = f"The job is protected: its snapshot of step {part.step} has {format_bytes(sum(sizes))}."
             if names := sorted({name for each in lacking for name in each}):
                 text += f" It lacks {join_names(names, NAMES_MAX)}, which cannot be saved."
@@ -119,6 +126,12 @@ class Protection:
             return size, self._check.rehearse(DryReader(part)), ""
         except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told
             return 0, [], error_text(error)
+
+    def _mention(self, caveat: str) -> None:
+        if caveat and not self._caveat:
+            self._caveat = caveat
+            text = f"The job is saved, but a resume may train on other batches, because {caveat}."
+            self._console.warn(f"data {self._topic}", text)
 
     def _warn(self, reason: str) -> None:
         if not self._has_warned:

@@ -5,15 +5,38 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, IterDataPipe, dataloader
+from torch.utils.data import DataLoader, Dataset, IterableDataset, IterDataPipe, dataloader
 
 OpenFetcher = Callable[[], tuple[Any, Callable[[Any], Any]]]
 """Begins an iteration over a stream. Returns its iterator, and the function that loads a batch from it."""
 _create_fetcher = dataloader._DatasetKind.create_fetcher
+WORKERS_KEY = "_iterator"
+"""The attribute in which a loader keeps its persistent workers. Each ``iter`` begins a new pass with them."""
+_ARGUMENTS = vars(DataLoader(Dataset[Any]())).keys() - {WORKERS_KEY}
+
+
+def is_iterator(value: Any) -> bool:
+    return isinstance(value, dataloader._BaseDataLoaderIter)
+
+
+def twin_of(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a plain loader with the same arguments, which keeps no iterator and so no workers alive."""
+    twin: DataLoader[Any] = object.__new__(DataLoader)
+    vars(twin).update({name: value for name, value in vars(loader).items() if name in _ARGUMENTS})
+    return twin
+
+
+def untracked_batch(loader: DataLoader[Any]) -> Any:
+    """Load a first batch, with an iterator that the loader does not keep."""
+    if loader.num_workers:
+        return next(dataloader._MultiProcessingDataLoaderIter(loader), {})
+    return next(dataloader._SingleProcessDataLoaderIter(loader), {})
 
 
 def index_sampler(loader: DataLoader[Any]) -> Any:
@@ -54,28 +77,75 @@ def track_iterators(find_tracker: Callable[[DataLoader[Any]], Any]) -> None:
     def get_iterator(loader: DataLoader[Any]) -> Any:
         if (tracker := find_tracker(loader)) is None:
             return original(loader)
-        if not loader.num_workers:
-            return (_InProcessStream if is_seekable(loader) else _InProcessIterator)(loader, tracker)
         loader.check_worker_number_rationality()
-        return _WorkerIterator(loader, tracker)
+        return _iterator_class(loader, tracker)(loader, tracker)
 
     DataLoader._get_iterator = get_iterator
+
+
+def _iterator_class(loader: DataLoader[Any], tracker: Any) -> Any:
+    if tracker.spent is not None:
+        return _SpentIterator
+    if loader.num_workers:
+        return _WorkerIterator
+    return _InProcessStream if is_seekable(loader) else _InProcessIterator
+
+
+def reopen(iterator: Any, loader: DataLoader[Any]) -> None:
+    """Make a tracked iterator begin a new pass. The generator that holds it cannot be given another one."""
+    tracker = iterator._tracker
+    if isinstance(iterator, _WorkerIterator):
+        iterator._shutdown_workers()
+    vars(iterator).clear()
+    tracker.before_reuse()
+    iterator.__class__ = _iterator_class(loader, tracker)
+    iterator.__init__(loader, tracker)
+    if loader.persistent_workers and loader.num_workers:
+        loader._iterator = iterator
+
+
+def catch_up(iterator: Any) -> None:
+    """Skip the trained batches now, in case the replay requests none. Workers do so when they start."""
+    if isinstance(iterator, (_InProcessIterator, _InProcessStream)):
+        with suppress(StopIteration):  # the data has become shorter, which the replay's checks report
+            iterator.catch_up()
+
+
+class _SpentIterator(dataloader._BaseDataLoaderIter):
+    """Replays a pass that was over long before the resume, by repeating one batch."""
+
+    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+        self._tracker = tracker
+        self._index_sampler = loader._index_sampler
+        self.remaining, self.batch = tracker.begin_spent_pass(loader)
+
+    def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+        reopen(self, loader)
+
+    def __next__(self) -> Any:
+        if not self.remaining:
+            raise StopIteration
+        self.remaining -= 1
+        return copy.copy(self.batch)
 
 
 class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
-        tracker.begin_pass()
+        tracker.begin_pass(self)
         super().__init__(loader)
 
     def _next_index(self) -> Any:
         return self._tracker.draw(super()._next_index)
 
+    def catch_up(self) -> None:
+        self._tracker.skip(super()._next_index)
+
     def __next__(self) -> Any:
-        if self._tracker.take_placeholder():
-            self._tracker.skip(super()._next_index)
-            return {}
+        self.catch_up()
+        if self._tracker.take_placeholder(self):
+            return copy.copy(self._tracker.placeholder)
         with self._tracker.loading():
             batch = super().__next__()
         self._tracker.record(batch)
@@ -86,7 +156,7 @@ class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
-        tracker.begin_pass()
+        tracker.begin_pass(self)
         dataloader._BaseDataLoaderIter.__init__(self, loader)  # its subclass only adds the fetcher
         options = self._auto_collation, self._collate_fn, self._drop_last
         open_fetcher = partial(open_plain_fetcher, self._dataset_kind, self._dataset, *options)
@@ -95,13 +165,18 @@ class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
     def _next_index(self) -> Any:
         return self._tracker.draw(super()._next_index)
 
+    def catch_up(self) -> None:
+        tracker, reader = self._tracker, self._dataset_fetcher
+        if tracker.must_seek:
+            with tracker.loading():
+                tracker.seek(lambda requests: {0: reader.seek(requests[0])}, self._next_index())
+
     def __next__(self) -> Any:
         tracker, reader = self._tracker, self._dataset_fetcher
-        if tracker.take_placeholder():
-            return {}
+        if tracker.take_placeholder(self):
+            return copy.copy(self._tracker.placeholder)
+        self.catch_up()
         with tracker.loading():
-            if tracker.must_seek:
-                tracker.seek(lambda requests: {0: reader.seek(requests[0])}, self._next_index())
             if tracker.head:
                 return tracker.head.pop(0)
             batch = super().__next__()
@@ -126,6 +201,8 @@ class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
 
 
 class _WorkerIterator(SeededIterator):
+    is_discarding = False
+
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
         worker = tracker.before_iterator(loader)
@@ -139,10 +216,25 @@ class _WorkerIterator(SeededIterator):
     def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
         if not first_iter:
             self._tracker.before_reuse()
-        self._tracker.begin_pass()
+        self._tracker.begin_pass(self)
+        for task in () if first_iter else self._task_info.values():
+            self.discard(task[-1])
+        self.is_discarding = not first_iter
         super()._reset(loader, first_iter)
 
+    def _get_data(self) -> Any:
+        number, result = super()._get_data()
+        if self.is_discarding:
+            self.discard(result)
+        return number, result
+
+    def discard(self, result: Any) -> None:
+        """Persistent workers finish the batches of a pass that was left early, which advances their RNG."""
+        if isinstance(result, (tuple, list)):
+            self._tracker.batch_discarded(result[1])
+
     def _next_index(self) -> Any:
+        self.is_discarding = False
         if self._tracker.must_seek:
             turns = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
         else:
@@ -161,8 +253,8 @@ class _WorkerIterator(SeededIterator):
         return replies
 
     def __next__(self) -> Any:
-        if self._tracker.take_placeholder():
-            return {}
+        if self._tracker.take_placeholder(self):
+            return copy.copy(self._tracker.placeholder)
         if self._tracker.head:
             return self._tracker.head.pop(0)
         try:

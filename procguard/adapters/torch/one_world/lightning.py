@@ -5,17 +5,20 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
+import time
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, TypedDict
 
 import torch
 
 from procguard.adapters.auto.mode import Training
+from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.edits.fingerprints import note_seed
 from procguard.adapters.torch.one_world.lightning_directories import ModelDirectories
-from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
+from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks, package_of
 from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
 from procguard.adapters.torch.one_world.lightning_settings import LightningSettings
 from procguard.adapters.torch.one_world.lightning_versions import FETCHER_HOOKS, HOOKS, require_hooks
@@ -28,6 +31,7 @@ from procguard.adapters.torch.one_world.trainer_session import (
 )
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
@@ -77,8 +81,8 @@ def use_all_ranks(trainer: Any) -> None:
     """Before ``fit``, choose the devices again if the Trainer would ignore the other ranks."""
     connector = trainer._accelerator_connector
     arguments = vars(connector).pop("procguard_arguments", None)
-    if arguments is not None and (replaced := arguments_for_all_ranks(arguments, is_fitting=True)):
-        trainer._accelerator_connector = type(connector)(**arguments | replaced)
+    if arguments is not None and (chosen := arguments_for_all_ranks(arguments, is_fitting=True)):
+        trainer._accelerator_connector = type(connector)(**arguments | chosen)
 
 
 def _log_steps(validation: Any) -> Registered:
@@ -92,7 +96,37 @@ def _log_steps(validation: Any) -> Registered:
     return registered
 
 
-class LoopRecord(TypedDict):
+def _clocks(trainer: Any) -> Registered:
+    """Save Lightning's readings of a clock as ages, because the next process has another clock."""
+    registered = Registered()
+
+    def add(name: str, readings: dict[Any, Any], key: Any, clock: Callable[[], float]) -> None:
+        def save() -> float | None:
+            return None if readings.get(key) is None else clock() - readings[key]
+
+        def load(age: float | None) -> None:
+            if age is not None:
+                readings[key] = clock() - age
+
+        registered.add(name, load, save)
+
+    add("validation", vars(trainer), "_last_val_time", time.monotonic)
+    for name, callback in named_by_class(trainer.callbacks).items():
+        if getattr(callback, "_train_time_interval", None):
+            add(name, vars(callback), "_last_time_checked", time.monotonic)
+        if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
+            add(name, getattr(callback, "_t0s", {}), trainer.state.stage, time.perf_counter)
+    return registered
+
+
+class _LaterFields(TypedDict, total=False):
+    """The checkpoints of earlier releases lack these."""
+
+    keeps_iterator: bool
+    """Whether the latest reload has returned the same loaders, with a generator that continues."""
+
+
+class LoopRecord(_LaterFields):
     progress: dict[str, Any]
     """The counters of Lightning's own loops."""
     should_stop: bool
@@ -125,6 +159,7 @@ class _Loop:
         self._position = DataPosition(report_progress)
         self._loaders_created: tuple[int, Any] = 0, None
         self._numbers_before_loaders: list[dict[str, Any]] = []
+        self._keeps_iterator = False
         self._skipped = self._total_batches = 0
         self._sums: dict[str, Any] = {}
         """The saved sums of ``self.log(on_epoch=True)``, until the module logs each name again."""
@@ -155,10 +190,22 @@ class _Loop:
             {key: each for key, each in members_of(owner).items() if type(each) in (int, float)}
             for owner in self._loader_owners
         ]
-        self._position.begin_epoch()
-        with self._position.fetching():
+        with ExitStack() as stack:
+            stack.enter_context(self._position.creating_loaders())
+            wrap(stack, self._fit, "_load_combined_loader_states", partial(self._before_first_iter, stack))
             original()
-        self._position.keep_only(lambda tracker: not tracker.total or tracker.loader() in self._loaders)
+
+    def _before_first_iter(self, rest_of_setup: ExitStack, original: Method) -> None:
+        layers = self._position.layers
+        self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators()[1])
+        self._position.follow(self._loaders)
+        original()
+        self._position.begin_epoch()
+        rest_of_setup.enter_context(self._position.fetching())
+
+    @property
+    def caveat(self) -> str:
+        return self._position.caveat
 
     @property
     def _loader_owners(self) -> list[Any]:
@@ -198,6 +245,7 @@ class _Loop:
                 LOOP_PART: self,
                 "directories": directories,
                 "hooks": CheckpointHooks(trainer),
+                "clocks": _clocks(trainer),
                 "log_steps": _log_steps(self._epochs.val_loop),
             },
             settings=self._settings.with_data(self._loaders),
@@ -247,6 +295,7 @@ class _Loop:
             "should_stop": bool(trainer.should_stop),
             "loaders_created": self._loaders_created,
             "numbers_before_loaders": self._numbers_before_loaders,
+            "keeps_iterator": self._keeps_iterator,
             "skipped": self._skipped,
             "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
             "ranks": trainer.world_size,
@@ -281,6 +330,11 @@ class _Loop:
             original()
 
     def _create_loaders_as_in(self, epoch: int, rng_state: dict[str, Any]) -> None:
+        if self._saved.get("keeps_iterator"):  # another setup would take a batch from it
+            self._keeps_iterator = True
+            self._loaders_created = epoch, rng_state
+            self._fit._last_train_dl_reload_epoch = epoch
+            return
         progress = self._fit.epoch_progress.current
         now, progress.processed, self._fit._combined_loader = progress.processed, epoch, None
         restore_generators(rng_state, 0)
@@ -294,9 +348,13 @@ class _Loop:
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:
         is_restarting = self._epochs.restarting or getattr(self._fit, "is_resuming", False)
-        if self._trainer.current_epoch > 0 and not is_restarting:
-            self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
-        with self._position.fetching():
+        with ExitStack() as stack:
+            if self._session.is_resuming:
+                # This keeps Lightning from calling ``iter``, which would take a batch from a generator.
+                stack.enter_context(replaced(vars(self._epochs), {"_restarting": True}))
+            elif self._trainer.current_epoch > 0 and not is_restarting:
+                self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
+                stack.enter_context(self._position.fetching())
             original(fetcher)
         self._skipped = self._epochs.batch_progress.current.ready
         if self._session.is_resuming:
@@ -321,11 +379,16 @@ class _Loop:
             position, self._skipped = for_other_ranks(position, batches), 0
             vars(current := self._epochs.batch_progress.current).update(dict.fromkeys(vars(current), batches))
 
-        def iterate() -> Iterator[Any]:
-            iter(fetcher)
+        def fetches() -> Iterator[Any]:
             return iter(lambda: next(getattr(fetcher, "iterator_wrapper", fetcher)), None)
 
-        self._position.return_to(position, self._loaders, iterate)
+        def iterate() -> Iterator[Any]:
+            iter(fetcher)
+            return fetches()
+
+        fetcher.fetched = len(getattr(fetcher, "batches", ()))
+        source = Source(iterate, iterate, begun=fetches() if fetcher.fetched else None)
+        self._position.return_to(position, self._loaders, source)
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
 
     def _advance(self, original: Method, fetcher: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, TypedDict
 
@@ -26,6 +26,7 @@ from procguard.adapters.torch.one_world.transformers_best_model import load_best
 from procguard.adapters.torch.one_world.versions import Versions
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import Part, ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
@@ -237,6 +238,10 @@ class Loop:
         before = saved["samples_per_batch"] * saved.get("batches_per_step", accumulation)
         return before, self._samples_per_batch() * accumulation
 
+    @property
+    def caveat(self) -> str:
+        return self._position.caveat
+
     def save(self) -> LoopRecord:
         return {
             "epoch": self._epoch,
@@ -296,6 +301,7 @@ class Loop:
         if self._session.is_resuming:
             self._batches = self._saved["position"]["batches"]
             self._ignores_data_skip, args.ignore_data_skip = args.ignore_data_skip, False
+        self._position.follow([loader])
         self._position.begin_epoch()
         self._listening.enter_context(self._position.fetching())  # until the loop has called ``iter``
 
@@ -312,19 +318,31 @@ class Loop:
         if self._session.is_resuming:
             self._return_to_position()
         self._end_step()
-        with self._position.fetching():
-            result = original(iterator if self._iterator is None else self._iterator, *args, **kwargs)
+        batches = self._followed(iterator if self._iterator is None else self._iterator)
+        result = original(batches, *args, **kwargs)
         self._batches, self._has_fetched = self._batches + len(result[0]), True
         for batch in result[0]:
             self._session.batch_fetched(batch)
         return result
 
+    def _followed(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        with suppress(StopIteration):
+            while True:
+                with self._position.fetching():
+                    batch = next(iterator)
+                yield batch
+
+    def _iterate(self) -> Iterator[Any]:
+        if self._position.layers.is_custom and hasattr(self._loader, "set_epoch"):
+            self._loader.set_epoch(self._epoch)  # the replay has undone the Trainer's call
+        return iter(self._loader)
+
     def _return_to_position(self) -> None:
         trainer = self._trainer
         self._listening.close()
         with self._session.returning():
-            position, loader = self._saved["position"], self._loader
-            self._iterator = self._position.return_to(position, [loader], lambda: iter(loader))
+            source = Source(self._iterate, partial(iter, self._loader))
+            self._iterator = self._position.return_to(self._saved["position"], [self._loader], source)
         trainer.args.ignore_data_skip = self._ignores_data_skip
         trainer.control.should_training_stop = False  # the script may have raised its limit
         before, now = self._samples_per_step()

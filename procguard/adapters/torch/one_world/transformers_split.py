@@ -9,6 +9,9 @@ from typing import Any
 
 from procguard.adapters.torch.one_world.trainer_session import wrap
 from procguard.adapters.torch.one_world.transformers_loop import VERSIONS, Loop, Method
+from procguard.adapters.torch.state.declared import Registered
+from procguard.adapters.torch.state.job import Part
+from procguard.arrays.dtensors import local
 
 EPOCH_ARGUMENTS = (
     "train_dataloader",
@@ -21,7 +24,13 @@ EPOCH_ARGUMENTS = (
 
 
 class SplitLoop(Loop):
-    HOOKS = (*Loop.HOOKS, "_init_training_state", "_run_epoch", "_finalize_training")
+    HOOKS = (
+        *Loop.HOOKS,
+        "_init_training_state",
+        "_run_epoch",
+        "_finalize_training",
+        "_maybe_log_save_evaluate",
+    )
     ALWAYS_RESTORED = (*Loop.ALWAYS_RESTORED, "_initial_global_step", "_initial_num_input_tokens_seen")
 
     @classmethod
@@ -39,10 +48,28 @@ class SplitLoop(Loop):
         wrap(patches, trainer, "_init_training_state", self._init_training_state)
         wrap(patches, trainer, "_run_epoch", self._run_epoch)
         wrap(patches, trainer, "_finalize_training", self._finalize_training)
+        self._last_step: dict[str, Any] = {}
+        wrap(patches, trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
         if hasattr(trainer, "get_resumed_dataloader"):
             wrap(patches, trainer, "get_resumed_dataloader", self._skip_batches)
         else:
             wrap(patches, sys.modules["transformers.trainer"], "skip_first_batches", self._skip_batches)
+
+    def _parts(self) -> dict[str, Part]:
+        last_step = Registered()
+        last_step.add("values", self._last_step.update, self._last_step.copy)
+        return super()._parts() | {"last_step": last_step}
+
+    def _log_save_evaluate(
+        self, original: Method, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        """A stream's epoch may end directly after the resume, and its log entry describes the last step."""
+        if (rate := kwargs.get("learning_rate")) is not None:
+            self._last_step.update(epoch=self._epoch, norm=local(grad_norm), rate=rate)
+        elif self._last_step.get("epoch") == self._epoch and "learning_rate" in kwargs:
+            grad_norm = self._last_step["norm"]
+            kwargs["learning_rate"] = self._last_step["rate"]
+        return original(tr_loss, grad_norm, *args, **kwargs)
 
     def _init_training_state(self, original: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
         # A snapshot can be loaded only later, and may be older than the Trainer's own checkpoint.

@@ -6,8 +6,10 @@ attributes are left to the restarted script, so that its edits and its own paths
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, TypedDict
 
 import torch
@@ -297,15 +299,37 @@ class Attributes:
                 position, at which a replay of their iteration would then begin.
             marks: whether the members count as changed from now on.
         """
+        own_numbers = {
+            path: _numbers_of(self._owner_at(path), record["members"][path])
+            for path, saved in record["declared"].items()
+            if path in record["members"] and _is_plain(saved)
+        }
         decoder = self._load_members(record)
         for path, saved in record["declared"].items():
             owner = self._owner_at(path)
             if not objects.is_iterated(owner) or (iterated and self._declares_other(owner, saved)):
                 _load_declared(decoder, path, owner, saved)
+                if own_numbers.get(path) and self._declares_other(owner, saved):
+                    self._take_back_inputs(owner, own_numbers[path])
+                    _load_declared(decoder, path, owner, saved)
         for path, members in record["members"].items() if marks else ():
             if path in self._watches:
                 self._watches[path].changed.update(members)
         return sorted(set(decoder.lost))
+
+    def _take_back_inputs(self, owner: Any, own_numbers: dict[str, Any]) -> None:
+        """Leave to an object the members from which it computes its state, such as a timer's start time.
+
+        Call this if the object does not declare the state that it has just loaded, because of those members.
+        """
+        declaration = objects.declaration_of(owner)
+        if declaration is None or _raises(declaration.save):
+            return
+        for key, restored in objects.members_of(owner).items():
+            if key in own_numbers:
+                objects.assign(owner, key, _MISSING)
+                is_input = _raises(declaration.save)
+                objects.assign(owner, key, own_numbers[key] if is_input else restored)
 
     def has_other_iterated_state(self, record: AttributesRecord) -> bool:
         """Return whether a stream or sampler declares another state than it has in ``record``."""
@@ -384,6 +408,30 @@ def _load_declared(decoder: ObjectDecoder, path: str, owner: Any, saved: Any) ->
         if value is not before.get(key):  # the object has restored it, whatever discovery could not
             prefix = f"{join(path, key)}."
             decoder.lost = [each for each in decoder.lost if not f"{each}.".startswith(prefix)]
+
+
+def _numbers_of(owner: Any, keys: Collection[str]) -> dict[str, Any]:
+    """Return copies of the members that could hold readings of a clock."""
+    found = {}
+    for key, value in objects.members_of(owner).items():
+        items = _items_of(value).values() if type(value) in (dict, list) else [value]
+        if key in keys and all(item is None or type(item) in (int, float, datetime) for item in items):
+            found[key] = copy.copy(value)
+    return found
+
+
+def _is_plain(saved: Any) -> bool:
+    """Reading a state with tensors may be slow, or a collective that not all ranks would reach."""
+    return all(type(leaf) in SCALARS for leaf in internals.tree_leaves(saved))
+
+
+def _raises(save: Callable[[], Any]) -> bool:
+    try:
+        with rng.preserved():
+            save()
+    except Exception:  # noqa: BLE001  # any error shows that it has computed with an unusable value
+        return True
+    return False
 
 
 def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[str, Any]) -> None:

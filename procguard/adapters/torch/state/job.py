@@ -50,7 +50,8 @@ class Part(Protocol):
     """One kind of state. Its record is a ``TypedDict`` of scalars, containers, arrays and tensors.
 
     A part whose ``save`` has side effects, or omits sharded tensors, also defines ``layout()``. That returns
-    a record whose tensors are sharded like those to be read.
+    a record whose tensors are sharded like those to be read. A part whose record may not lead to an exact
+    resume has the reason in ``caveat``.
     """
 
     @property
@@ -181,6 +182,10 @@ class JobState:
         if self._attributes.failure:  # an older snapshot resumes exactly, and this one would not
             raise CheckpointError(self._attributes.failure)
         return {"state": declared, "parts": {"version": VERSION, **records}}
+
+    def caveat(self) -> str:
+        """Return why a resume from the latest ``save`` may not be exact, or an empty string."""
+        return max(getattr(part, "caveat", "") for part in self._parts.values())
 
     def read(self, saved: dict[str, Any], read: Read) -> dict[str, Any]:
         """Read what ``save`` stored. ``saved`` is its structure, with placeholders for tensors.

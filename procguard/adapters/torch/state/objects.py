@@ -36,7 +36,7 @@ _VALUES = (*CONTAINERS, *WRITTEN_AS_TEXT, *SCALARS, enum.Enum, bytearray, np.dty
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _IGNORED = re.compile(
     r"(ds_|_fsdp|_hf_hook|_require_grads_hook|__).*|_external_params|_gradient_checkpointing_func"
-    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time"
+    r"|forward|gather_function|_eval_dataloaders|_last_time_checked|_last_val_time|_train_start_time|_t0s"
     r"|_initialize_hook|_load_hook|_metric_attributes"
 )
 """Attributes that a framework sets again on its own, and times that mean nothing in another process."""

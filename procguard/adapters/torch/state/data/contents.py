@@ -7,8 +7,10 @@ checksums of the first batch of each pass. All additional loading happens in a r
 from __future__ import annotations
 
 import ast
+import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -41,6 +43,15 @@ def checksums_of(batch: Any) -> list[int]:
                 plain = each.as_subclass(torch.Tensor) if each.layout is torch.strided else each
             checksums += map(zlib.crc32, digests([plain] if is_dense(plain) else []))
     return checksums
+
+
+def watch_batch(batch: Any) -> Callable[[], Any]:
+    """Return a function that returns None once the batch has been freed, or if that cannot be seen."""
+    with suppress(Exception):  # an unusual batch must not end a healthy job
+        for leaf in islice(_leaves(batch), LEAVES_MAX):
+            if isinstance(leaf, (torch.Tensor, np.ndarray)):
+                return weakref.ref(leaf)
+    return lambda: None
 
 
 def _leaves(value: Any, nesting: int = 0) -> Iterator[Any]:

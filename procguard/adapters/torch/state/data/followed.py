@@ -9,18 +9,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
-from procguard.adapters.torch.state import findings, objects, rng
-from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord, empty_record
+from procguard.adapters.torch.state import findings, rng
 from procguard.adapters.torch.state.data.contents import checksums_of
 from procguard.adapters.torch.state.data.interception import own_iteration
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks, is_stateful
-from procguard.adapters.torch.state.data.records import FollowedRecord
-from procguard.adapters.torch.state.data.tracker import tracker_of
-from procguard.adapters.torch.state.graph import getter_of
-
-LAYERS_MAX = 64
+from procguard.adapters.torch.state.data.records import FollowedRecord, PositionRecord
+from procguard.adapters.torch.state.data.replay import Source
 
 
 @dataclass(eq=False)
@@ -105,15 +101,14 @@ class FollowedLoader:
         self._first_checksums: list[int] = []
         """Those of the pass's first batch, unless a ``DataLoader`` is inside, which has its own check."""
         self._position = DataPosition(report_progress, follows_others=False, generators=generators)
-        layers = _layers_of(loader)
-        self._is_custom = not any(isinstance(each, DataLoader) for each in layers)
-        self._wrappers = _own_attributes([each for each in layers if type(each) is not DataLoader])
-        self._wrappers_at_start = empty_record()
+        self._position.follow([loader])  # so that the changes of the first epoch's hook count as changes
+        self._is_custom = not self._position.layers.has_data_loader
         self._random: dict[int, rng.Sources] = {}
         """The RNG state before some fetches, by their number. ``iter`` has the number -1."""
-        for each in layers:
-            if type(each) is DataLoader:
-                tracker_of(each)  # so that the changes of the first epoch's hook count as changes
+
+    @property
+    def caveat(self) -> str:
+        return self._position.caveat
 
     def measure(self) -> int | None:
         with suppress(TypeError, NotImplementedError):
@@ -126,10 +121,12 @@ class FollowedLoader:
         """Whether ``return_to`` is sure not to load the earlier batches of the pass."""
         return not self._is_custom and self.measure() is not None
 
-    def begin(self, batches: Batches) -> None:
-        self._wrappers_at_start = self._wrapper_state()
+    def begin(self, batches: Batches, saved: FollowedRecord | None = None) -> None:
+        """Begin a pass. ``saved`` is the position to which the loop has yet to return."""
         self._random = {-1: rng.read_sources(self._generators)}
         self._position.begin_epoch()
+        if saved is not None:
+            self._position.anticipate(saved["position"])
         with self._position.fetching():
             batches.source = self.iterate()
         with rng.preserved(self._generators):  # a sampler may shuffle to count its batches
@@ -157,7 +154,6 @@ class FollowedLoader:
         if (state := self.latest) is None:
             return None
         untrained = state.untrained if is_open and not self.is_stateful else 0
-        self._wrappers.find_changes()
         return FollowedRecord(
             number=state.number,
             serial=state.serial,
@@ -172,8 +168,6 @@ class FollowedLoader:
             position=self._position.save(state.fetched, [self.loader], untrained=untrained),
             first_checksums=self._first_checksums,
             random=list(self._random.items()),
-            wrappers_at_start=self._wrappers.changed_part(self._wrappers_at_start),
-            wrappers=self._wrappers.capture(lambda node, value, has_changed: has_changed, declared=False),
         )
 
     def return_to(self, saved: FollowedRecord, batches: Batches) -> None:
@@ -182,7 +176,7 @@ class FollowedLoader:
         A finished pass is replayed too, because persistent workers and samplers carry state into the next.
         """
         self.latest = state = batches.state
-        position = saved["position"].copy()
+        position = _position_in(saved)
         state.number, state.serial, state.offset = saved["number"], saved["serial"], saved["offset"]
         state.is_inner, state.is_exhausted = saved["is_inner"], saved["is_exhausted"]
         state.fetched, state.untrained = position["batches"], saved["untrained"]
@@ -193,8 +187,6 @@ class FollowedLoader:
         latest = deque[Any](maxlen=state.untrained)
 
         def iterate() -> Iterator[Any]:
-            self._wrappers.apply(saved["wrappers_at_start"])
-            self._wrappers_at_start = self._wrapper_state()
             self._restore_random(-1)
             if position["stateful"] and state.is_exhausted:
                 self.loader.state_dict()  # applies the loaded state. ``iter`` would also begin the next pass.
@@ -205,21 +197,20 @@ class FollowedLoader:
 
         # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
         is_current = saved["is_open"] and saved["number"] > 0
-        self._position.return_to(position, [self.loader], iterate, compares=is_current)
+        self._position.return_to(position, [self.loader], Source(iterate, self.iterate), compares=is_current)
         is_comparable = is_current and position["is_exact"] and not position["loaders"]
         if is_comparable and saved["first_checksums"] and self._first_checksums:
             findings.data_compared(saved["first_checksums"] == self._first_checksums)
-        if position["is_exact"]:
-            self._wrappers.apply(saved["wrappers"])
         batches.held, self.length = deque(latest), self.measure()
 
     def restore_attributes(self, saved: FollowedRecord) -> None:
         """Restore the dataset, the sampler and the wrappers without reading any data."""
-        if saved["position"]["is_exact"]:
-            loaders = (each for each in _layers_of(self.loader) if type(each) is DataLoader)
-            for loader, record in zip(loaders, saved["position"]["loaders"], strict=False):
-                tracker_of(loader).attributes.apply(record["attributes"])
-            self._wrappers.apply(saved["wrappers"])
+        position, layers = _position_in(saved), self._position.layers
+        if position["is_exact"]:
+            records = [record for record in position["loaders"] if not record.get("has_ended")]
+            for tracker, record in zip(layers.trackers.values(), records, strict=False):
+                tracker.attributes.apply(record["attributes"])
+            layers.wrappers.apply(position["wrappers"])
 
     def _replayed(self, source: Iterator[Any], latest: deque[Any], omitted: int) -> Iterator[Any]:
         number = 0
@@ -236,8 +227,14 @@ class FollowedLoader:
         if number in self._random:
             rng.restore_sources(self._random[number], self._generators)
 
-    def _wrapper_state(self) -> AttributesRecord:
-        return self._wrappers.capture(lambda *_: True, declared=False)
+
+def _position_in(saved: FollowedRecord) -> PositionRecord:
+    position = saved["position"].copy()
+    if "wrappers" in saved:
+        position["wrappers_at_start"] = saved["wrappers_at_start"]
+        if position["is_exact"]:
+            position["wrappers"] = saved["wrappers"]
+    return position
 
 
 def rescaled(saved: FollowedRecord, length: int | None, factor: float, per_step: int) -> FollowedRecord:
@@ -255,27 +252,3 @@ def _checksums(batch: Any) -> list[int]:
     with suppress(Exception):  # an unusual batch must not end a healthy job
         return checksums_of(batch)
     return []
-
-
-def _layers_of(loader: Any) -> list[Any]:
-    """Return ``loader``, and the wrappers and loaders inside it."""
-    layers = [loader]
-    for layer in layers:
-        if issubclass(type(layer), DataLoader):  # Accelerate's wrapper would pass ``isinstance``
-            continue
-        for key, each in objects.members_of(layer).items():
-            is_new = len(layers) < LAYERS_MAX and not any(each is known for known in layers)
-            is_loader = objects.is_iterated(each) and not objects.is_value(each)
-            # Fabric's wrapper has copies of its loader's attributes, which the tracker saves.
-            if is_new and is_loader and key not in ("dataset", "sampler", "batch_sampler"):
-                layers.append(each)
-    return layers
-
-
-def _own_attributes(wrappers: list[Any]) -> Attributes:
-    """Watch the values in wrappers, such as the count of passes from which Accelerate and Fabric shuffle."""
-    # Persistent workers take seconds to stop if a reference cycle holds their loader.
-    roots = {f"wrapper {index}": getter_of(each) for index, each in enumerate(wrappers)}
-    members = [each for wrapper in wrappers for each in objects.members_of(wrapper).values()]
-    others = [each for each in members if not objects.is_value(each)]
-    return Attributes(lambda: {name: get() for name, get in roots.items()}, excluded=others, data=roots)

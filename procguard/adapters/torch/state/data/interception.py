@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import Any
 
 from procguard.adapters.torch.state.data.other_loaders import watch_loaders
-from procguard.adapters.torch.state.data.position import Iterate
+from procguard.adapters.torch.state.data.replay import Iterate
 from procguard.adapters.torch.state.data.tracker import current_listener
 from procguard.adapters.torch.state.objects import is_value
 from procguard.errors import UsageError

@@ -4,43 +4,47 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
-from itertools import islice
 from typing import Any
 
 from procguard.adapters.torch.state import findings
 from procguard.adapters.torch.state.attributes import Attributes, empty_record
 from procguard.adapters.torch.state.data import dispatch
+from procguard.adapters.torch.state.data.layers import Layers
+from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin, caveat_of
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
-from procguard.adapters.torch.state.data.progress import ReplayProgress
 from procguard.adapters.torch.state.data.records import (
     LoaderRecord,
     OtherLoadersRecord,
     PositionRecord,
+    Slot,
     StatefulRecord,
     new_pass,
 )
+from procguard.adapters.torch.state.data.replay import Replay, Source
 from procguard.adapters.torch.state.data.tracker import LoaderTracker, listening
+from procguard.adapters.torch.state.data.turns import Turns
 from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD
 from procguard.adapters.torch.state.data.workers import loader_attributes
+from procguard.adapters.torch.state.graph import getter_of
 from procguard.adapters.torch.state.object_values import decoded, encoded
-from procguard.adapters.torch.state.rng import generator_state, restore_generators
 from procguard.system.logs import once_per_console
-
-Iterate = Callable[[], Iterator[Any]]
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
 
 
 class DataPosition:
-    """Follows the loaders that the training loop reads inside ``fetching``.
+    """Follows the loaders that the training loop reads. Each ``iter`` and ``next`` needs one ``fetching``.
 
     Args:
         report_progress: called for each batch of a replay, which can take long.
         follows_others: False if the caller has several positions, and saves ``OtherLoaders`` itself.
         generators: see ``FirstBatch``.
+
+    Attributes:
+        caveat: why a resume from the latest ``save`` may not be exact, or an empty string.
     """
 
     def __init__(
@@ -50,44 +54,98 @@ class DataPosition:
         follows_others: bool = True,
         generators: Sequence[Any] = (),
     ) -> None:
-        self._report_progress, self._generators = report_progress, generators
-        self._trackers: dict[LoaderTracker, int] = {}
-        """The loaders of this epoch, in the order of their first pass, with their totals before it."""
+        self._context = Context(report_progress, generators)
+        self.layers = Layers([])
+        self._origin = Origin(self._context)
+        self._candidate: Origin | None = None
+        """Becomes the origin if this epoch's ``iter`` replaces all of the ``_inherited`` iterators."""
+        self._inherited: list[Callable[[], Any]] = []
+        self._early: list[LoaderTracker] = []
         self._earlier: list[LoaderTracker] = []
-        self._pending: list[LoaderRecord] = []
-        """The records of the loaders that the replay has not reached yet."""
-        self._rng: dict[str, Any] | None = None
+        self._has_new_layers = True
+        self._has_used_iterator = False
         self._attributes_of = cache(_attributes_of)
         self._others = OtherLoaders() if follows_others else None
         self.is_finished = False
+        self.caveat = ""
+
+    def creating_loaders(self) -> AbstractContextManager[None]:
+        """Track the passes that begin in the block, since ``zip`` and the like call ``iter`` immediately."""
+        return listening(self._early.append)
+
+    def follow(self, loaders: Sequence[Any]) -> None:
+        """Call before the first ``begin_epoch`` with these loaders."""
+        if not self.layers.belong_to(loaders):
+            before = self.layers.kept_iterators()[1]
+            self.layers = Layers(loaders)
+            after = self.layers.kept_iterators()[1]
+            self._has_new_layers = True
+            self._has_used_iterator = not set(map(id, before)).isdisjoint(map(id, after))
 
     def begin_epoch(self) -> None:
-        self._earlier, self._trackers = list(self._trackers) or self._earlier, {}
-        self._rng = generator_state()
+        slots, hidden = self.layers.kept_iterators()
+        journal = self._origin.journal
+        is_too_long = not journal.counts and journal.requests > REREAD_MAX
+        if not hidden:
+            self._move_to(self._new_origin(slots))
+            self._origin.carry_over([self.layers.trackers[slot["loader"]] for slot in slots])
+        elif self._has_new_layers or is_too_long or self._origin.is_truncated:
+            self._move_to(self._new_origin([], is_one_shot=True))
+            self._origin.is_truncated = self._has_used_iterator or not self._has_new_layers
+            self._origin.carry_over(
+                [early for early in dict.fromkeys(self._early) if early.iterator() is not None]
+            )
+        else:
+            journal.begin_epoch()
+        self._candidate = self._new_origin([]) if hidden and not slots else None
+        self._inherited = list(map(getter_of, hidden))
+        self._has_new_layers = False
+        self._early.clear()
+
+    def anticipate(self, saved: PositionRecord) -> None:
+        """Call after ``begin_epoch``, if the restarted script makes requests before ``return_to``.
+
+        Those of a generator cannot be taken back, so they need their earlier inputs now.
+        """
+        if self._origin.journal.is_one_shot and "journal" in saved:
+            owners = self.layers.steering_objects()
+            self._origin.turns = Turns(owners, self._context.generators, saved["journal"]["turns"])
+
+    def _new_origin(self, slots: list[Slot], *, is_one_shot: bool = False) -> Origin:
+        origin = Origin.of(self.layers, self._context, is_one_shot=is_one_shot)
+        origin.slots = slots
+        return origin
+
+    def _move_to(self, origin: Origin) -> None:
+        self._earlier = self._origin.journal.trackers or self._earlier
+        self._origin = origin
 
     def fetching(self) -> AbstractContextManager[None]:
-        return listening(self._add)
+        return self._origin.request() if self._candidate is None else self._first_request(self._candidate)
 
-    def keep_only(self, is_used: Callable[[LoaderTracker], bool]) -> None:
-        self._trackers = {tracker: total for tracker, total in self._trackers.items() if is_used(tracker)}
-
-    def _add(self, tracker: LoaderTracker) -> None:
-        if tracker not in self._trackers:
-            self._trackers[tracker] = tracker.total
-            tracker.first_batch.generators = self._generators
-            tracker.report_progress = self._report_progress
-            tracker.resume = self._pending.pop(0) if self._pending else None
+    @contextmanager
+    def _first_request(self, candidate: Origin) -> Iterator[None]:
+        self._candidate = None
+        journal = self._origin.journal
+        passes = len(journal.counts)
+        with self._origin.request():
+            yield
+        kept = set(map(id, self.layers.kept_iterators()[1]))
+        if not any(id(get()) in kept for get in self._inherited):
+            candidate.journal.take_first_request(journal, passes)
+            self._move_to(candidate)
+        self._inherited = []
 
     def save(self, batches: int, loaders: Sequence[Any], *, untrained: int = 0) -> PositionRecord:
         """Return the position after ``batches`` batches of this epoch, which came from ``loaders``.
 
         The replay really loads the last ``untrained`` of them.
         """
-        records, omitted = self._save_trackers(batches - untrained, untrained, loaders)
+        origin = self._origin
+        records, omitted = self._save_passes(batches - untrained, untrained, loaders)
+        idle = self._idle_trackers()
         if not records:
-            records = [
-                each.save_between_passes(with_attributes=not self.is_finished) for each in self._earlier
-            ]
+            records = [self._save_idle(tracker) for tracker in self._earlier if tracker not in idle.values()]
         stateful = None
         if loaders and all(map(is_stateful, loaders)):
             stateful = [
@@ -96,35 +154,48 @@ class DataPosition:
             ]
         others = OtherLoadersRecord(loaders={}, reused=[])
         if self._others is not None:
-            others = self._others.save(except_for=[*self._trackers, *self._earlier])
-        return PositionRecord(
+            others = self._others.save(except_for=[*origin.journal.trackers, *self._earlier])
+        self.caveat = "" if stateful else caveat_of(origin, self.layers)
+        record = PositionRecord(
             batches=batches,
-            rng=self._rng,
+            rng=origin.rng,
             loaders=records,
             stateful=stateful,
             others=others,
             is_exact=True,
             omitted=omitted,
+            journal=origin.save({index: self._save_idle(tracker) for index, tracker in idle.items()}),
         )
+        # A trainer sets the epoch of its own wrappers.
+        if self.layers.is_custom or self._others is None:
+            record["wrappers_at_start"], record["wrappers"] = self.layers.save_wrappers(origin.wrappers)
+        return record
 
-    def _save_trackers(
+    def _save_passes(
         self, trained: int, untrained: int, loaders: Sequence[Any]
     ) -> tuple[list[LoaderRecord], int]:
         """Also return how many fetches a replay omits."""
+        journal = self._origin.journal
         loads = dispatch.loads_per_batch(loaders)
         if loads and trained >= 2 and untrained < LOOKAHEAD:
-            return [
-                each.save_dispatched((trained - 1) * loads, loads) for each in self._trackers
-            ], trained - 2
-        ahead = {tracker: tracker.total - before - trained for tracker, before in self._trackers.items()}
-        skips = dispatch.dispatcher_in(loaders) is None and all(
-            0 <= count <= LOOKAHEAD and (tracker.is_seekable or not tracker.is_stream)
-            for tracker, count in ahead.items()
-        )
-        return [tracker.save(trained, count if skips else None) for tracker, count in ahead.items()], 0
+            records = [tracker.save_dispatched((trained - 1) * loads, loads) for tracker in journal.trackers]
+            return records, trained - 2
+        return journal.save(trained, untrained, may_skip=dispatch.dispatcher_in(loaders) is None), 0
+
+    def _idle_trackers(self) -> dict[int, LoaderTracker]:
+        """Return the loaders that a custom wrapper has read before the origin, but not since."""
+        active = self._origin.journal.trackers
+        return {
+            index: tracker
+            for index, tracker in self.layers.trackers.items()
+            if self.layers.is_custom and tracker.total and tracker not in active
+        }
+
+    def _save_idle(self, tracker: LoaderTracker) -> LoaderRecord:
+        return tracker.save_between_passes(with_attributes=not self.is_finished)
 
     def return_to(
-        self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate, *, compares: bool = True
+        self, saved: PositionRecord, loaders: Sequence[Any], source: Source, *, compares: bool = True
     ) -> Iterator[Any]:
         """Return an iterator that continues at ``saved``. The caller restores the global RNG state.
 
@@ -135,77 +206,48 @@ class DataPosition:
         if not compares:
             saved = {**saved, "loaders": [{**each, "first_batch": None} for each in saved["loaders"]]}
         records = saved["loaders"]
+        for tracker in self._earlier:
+            tracker.rewind()
+        replay = Replay(self._origin, self.layers, source)
         if saved["stateful"] is None:
-            iterator = self._replay_or_reload(saved, loaders, iterate)
+            iterator = replay.run_or_reload(saved, loaders)
         else:
             for loader, own in zip(loaders, saved["stateful"], strict=True):
                 loader.load_state_dict(decoded(own["state"]))
-            iterator = self._replay(saved["rng"], 0, [], iterate)
+            iterator = replay.begin_only(saved)
             for loader, own in zip(loaders, saved["stateful"], strict=True):
                 self._attributes_of(loader).apply(own["attributes"])
-        for tracker, record in zip(self._trackers, records, strict=False):
+        self._origin = replay.origin
+        self._candidate = None
+        self._has_new_layers = False
+        self._finish_replay(replay, saved, compares=compares)
+        has_workers = any(getattr(each, "num_workers", 0) for each in loaders)
+        has_read_again = self.layers.is_custom and saved["stateful"] is None
+        is_untracked = has_workers and saved["is_exact"] and not (records or has_read_again)
+        if is_untracked or any(each["workers"] and each["workers"]["are_lost"] for each in records):
+            _log.warning(LOST_WORKERS, "the training loader")
+        return iterator
+
+    def _finish_replay(self, replay: Replay, saved: PositionRecord, *, compares: bool) -> None:
+        for tracker, record in replay.resumed_passes():
             if (current := record["current_pass"]) is not None and current["check"] is not None:
                 tracker.attributes.apply(record["attributes"], iterated=not tracker.has_used_bookmark)
                 if compares:
                     kind = int(tracker.is_stream)  # a stream has no indices
                     _compare_order(current["check"][kind], tracker.check[kind])
-        has_workers = any(getattr(each, "num_workers", 0) for each in loaders)
-        is_untracked = has_workers and saved["is_exact"] and not records
-        if is_untracked or any(each["workers"] and each["workers"]["are_lost"] for each in records):
-            _log.warning(LOST_WORKERS, "the training loader")
-        return iterator
-
-    def _replay_or_reload(
-        self, saved: PositionRecord, loaders: Sequence[Any], iterate: Iterate
-    ) -> Iterator[Any]:
-        start, batches, records = saved["rng"], saved["batches"] - saved.get("omitted", 0), saved["loaders"]
-        try:
-            iterator = self._replay(start, batches, records, iterate)
-        except Exception as error:  # any error can come from code that reads the placeholders
-            if not any(each["current_pass"] and each["current_pass"]["placeholders"] for each in records):
-                raise
-            _log.warning(
-                "Loading the %d skipped batches again, because code around the loader reads them (%r)",
-                batches,
-                error,
-            )
-            records = list(map(_without_skipping, records))
-            iterator = self._replay(start, batches, records, iterate)
-        # The declared state of a stream or sampler may be a position, from which the replay would go astray.
-        # So it is used only if the replay has shown that the attributes are not enough.
-        pairs = list(zip(self._trackers, records, strict=False))
-        differing = [each for each, record in pairs if _has_gone_astray(each, record) and saved["is_exact"]]
-        if not dispatch.agreed(loaders, bool(differing)):
-            return iterator
-        for each in differing:
-            each.loads_iterated = True
-        return self._replay(start, batches, records, iterate)
-
-    def _replay(
-        self, start: dict[str, Any] | None, batches: int, records: list[LoaderRecord], iterate: Iterate
-    ) -> Iterator[Any]:
-        for tracker in (*self._trackers, *self._earlier):
-            tracker.rewind()
-        self._trackers, self._pending, self._rng = {}, list(records), start
-        if start is not None:
-            restore_generators(start, 0)
-        with self.fetching():
-            iterator = iterate()
-        # With placeholders, the time goes into one fetch, which shows its own progress.
-        is_skipping = any(each["current_pass"] and each["current_pass"]["skipped"] for each in records)
-        progress = ReplayProgress(0 if is_skipping else batches, self._report_progress)
-        for number in range(batches):
-            with self.fetching():
-                if not list(islice(iterator, 1)):
-                    break
-            progress.update(number + 1)
-        return iterator
+        if compares and replay.has_other_passes(saved):
+            _report_other_order()
+        if "wrappers" in saved:
+            self.layers.wrappers.apply(saved["wrappers"])
 
 
 def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
     """Return a position after ``batches`` batches, for ranks that divide the epoch in another way."""
     records = []
-    for current in filter(None, (each["current_pass"] for each in saved["loaders"])):
+    # Where the passes of a generator now end is unknown, so it is read again.
+    is_one_shot = "journal" in saved and saved["journal"]["is_one_shot"]
+    latest = [] if is_one_shot else [record for record in saved["loaders"] if not record.get("has_ended")]
+    for current in filter(None, (record["current_pass"] for record in latest)):
         own = new_pass(current["start"])
         own["draws"] = {number: each for number, each in current["draws"].items() if not number}
         own["skipped"] = own["placeholders"] = (
@@ -219,33 +261,23 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
         stateful=None,
         others={"loaders": {}, "reused": []},
         is_exact=False,
+        wrappers_at_start=saved.get("wrappers_at_start", empty_record()),
     )
 
 
 def _compare_order(saved: int, replayed: int) -> None:
     if saved != replayed:
-        _log.warning(
-            "The training data comes in another order than before the restart, so this epoch repeats some "
-            "samples and omits others. Keep the data as it is, and seed whatever shuffles it"
-        )
-    if saved or replayed:
-        findings.data_compared(saved == replayed)
+        _report_other_order()
+    elif saved:
+        findings.data_compared(True)
 
 
-def _without_skipping(record: LoaderRecord) -> LoaderRecord:
-    changed = record.copy()
-    if record["current_pass"] is not None:
-        changed["current_pass"] = {**record["current_pass"], "skipped": 0, "placeholders": 0, "stream": None}
-    is_stream = record["current_pass"] is not None and record["current_pass"].get("stream")
-    if record["workers"] is not None and not is_stream:  # a stream has the states from the start of its pass
-        changed["workers"] = {**record["workers"], "states": {}}
-    return changed
-
-
-def _has_gone_astray(tracker: LoaderTracker, record: LoaderRecord) -> bool:
-    if record["current_pass"] is None or tracker.has_used_bookmark:
-        return False
-    return tracker.attributes.has_other_iterated_state(record["attributes"])
+def _report_other_order() -> None:
+    _log.warning(
+        "The training data comes in another order than before the restart, so this epoch repeats some "
+        "samples and omits others. Keep the data as it is, and seed whatever shuffles it"
+    )
+    findings.data_compared(False)
 
 
 def _attributes_of(loader: Any) -> Attributes:

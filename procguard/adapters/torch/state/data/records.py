@@ -50,8 +50,34 @@ class StreamRecord(TypedDict):
     next_reader: int
 
 
+class Turn(TypedDict):
+    """The inputs of one call of an iterator. See ``turns``."""
+
+    numbers: list[tuple[str, str, Any]]
+    """The owner, the key and the value of each number that the script sets."""
+    random: Sources | None
+
+
+class TurnsRecord(TypedDict):
+    calls: int
+    turns: dict[int, Turn]
+    has_gaps: bool
+
+
+class ReloadRecord(TypedDict):
+    """Where a pass was at the origin. A resume that cannot use placeholders loads it from there."""
+
+    skipped: int
+    states: dict[int, RandomState]
+    """Those of the workers."""
+    stream: StreamRecord | None
+
+
 class _OptionalPassEntries(TypedDict, total=False):
     stream: StreamRecord | None
+    turns: TurnsRecord | None
+    """Those of a custom sampler."""
+    reload: ReloadRecord | None
 
 
 class PassRecord(_OptionalPassEntries):
@@ -91,6 +117,8 @@ class FirstBatchRecord(TypedDict):
 
 class _OptionalLoaderEntries(TypedDict, total=False):
     first_batch: FirstBatchRecord | None
+    has_ended: bool
+    """Whether a later record describes a later pass over the same loader."""
 
 
 class LoaderRecord(_OptionalLoaderEntries):
@@ -117,7 +145,39 @@ class OtherLoadersRecord(TypedDict):
     """The descriptions under which a loader has had several passes."""
 
 
-class _OptionalPositionEntries(TypedDict, total=False):
+class Slot(TypedDict):
+    """An attribute that keeps the iterator of a ``DataLoader``. The numbers are indices of ``Layers``."""
+
+    owner: int
+    key: str
+    loader: int
+
+
+class JournalRecord(TypedDict):
+    """``Journal`` and ``Origin`` describe the fields."""
+
+    earlier_epochs: Any
+    counts: Any
+    """These two are arrays, which a snapshot need not traverse."""
+    entries: list[int]
+    """The index in ``counts`` of each record in the position's ``loaders``."""
+    slots: list[Slot]
+    turns: TurnsRecord | None
+    is_one_shot: bool
+    is_regular: bool
+    is_truncated: bool
+    idle: dict[int, LoaderRecord]
+    """The loaders whose latest pass was before the origin, by their index in ``Layers``."""
+
+
+class _WrapperEntries(TypedDict, total=False):
+    wrappers_at_start: AttributesRecord
+    wrappers: AttributesRecord
+
+
+class _OptionalPositionEntries(_WrapperEntries, total=False):
+    journal: JournalRecord
+    """Without it, the origin is the start of the epoch, and each loader has one record."""
     omitted: int
     """How many of the batches after the first a replay does not fetch. See ``dispatch``."""
 
@@ -126,7 +186,7 @@ class PositionRecord(_OptionalPositionEntries):
     batches: int
     """How many batches of this epoch the training loop has received."""
     rng: dict[str, Any] | None
-    """The global RNG state at the start of the epoch."""
+    """The global RNG state at the origin."""
     loaders: list[LoaderRecord]
     stateful: list[StatefulRecord] | None
     others: OtherLoadersRecord
@@ -134,8 +194,11 @@ class PositionRecord(_OptionalPositionEntries):
     """False if another number of ranks saved the position."""
 
 
-class FollowedRecord(TypedDict):
-    """One loader of a hand-written loop. ``Pass`` and ``FollowedLoader`` describe the fields."""
+class FollowedRecord(_WrapperEntries):
+    """One loader of a hand-written loop. ``Pass`` and ``FollowedLoader`` describe the fields.
+
+    Release c66d7425 stored the wrappers here, not in the position.
+    """
 
     number: int
     serial: int
@@ -150,8 +213,6 @@ class FollowedRecord(TypedDict):
     position: PositionRecord
     random: list[tuple[int, Sources]]
     first_checksums: list[int]
-    wrappers_at_start: AttributesRecord
-    wrappers: AttributesRecord
 
 
 class ScriptLoadersRecord(TypedDict):
@@ -166,3 +227,23 @@ class ScriptLoadersRecord(TypedDict):
 
 def new_pass(start: RandomState) -> PassRecord:
     return PassRecord(start=start, draws={}, skipped=0, placeholders=0, check=None)
+
+
+def without_placeholders(record: LoaderRecord) -> LoaderRecord:
+    """Return a record with which a resume loads each batch since the origin."""
+    current, workers = record["current_pass"], record["workers"]
+    if current is None:
+        return record
+    # A stream has the states from the start of its pass.
+    states = workers["states"] if workers and current.get("stream") else {}
+    reload = current.get("reload") or ReloadRecord(skipped=0, states=states, stream=None)
+    return {
+        **record,
+        "current_pass": {
+            **current,
+            "skipped": reload["skipped"],
+            "placeholders": 0,
+            "stream": reload["stream"],
+        },
+        "workers": workers and {**workers, "states": reload["states"]},
+    }

@@ -176,7 +176,7 @@ class ScriptLoaders:
         if self.saved is not None and self._permanent is not None:
             self._approach_position(self.saved, owner, state)
         if batches.source is None:
-            owner.begin(batches)
+            owner.begin(batches, self.saved and self._fitted(self.saved, self.followed.index(owner)))
         if owner not in self._by_first_request:
             self._by_first_request.append(owner)
         if not state.fetched:
@@ -243,6 +243,10 @@ class ScriptLoaders:
             ranks=self._ranks,
             batches_per_step=self._batches_per_step,
         )
+
+    @property
+    def caveat(self) -> str:
+        return max((loader.caveat for loader in self.followed), default="")
 
     @property
     def first_batch(self) -> int:

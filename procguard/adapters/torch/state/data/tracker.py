@@ -11,8 +11,9 @@ import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -23,19 +24,24 @@ from torch.utils.data import DataLoader, IterableDataset
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
-from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.attributes import Selector, empty_record
+from procguard.adapters.torch.state.data.contents import watch_batch
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
     Bookmark,
     LoaderRecord,
     PassRecord,
     RandomState,
+    ReloadRecord,
+    StreamRecord,
     WorkersRecord,
     new_pass,
+    without_placeholders,
 )
 from procguard.adapters.torch.state.data.stream_log import Ask, StreamLog
 from procguard.adapters.torch.state.data.streams import StreamReader
+from procguard.adapters.torch.state.data.turns import Turns
 from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD, WorkerLog
 from procguard.adapters.torch.state.data.workers import Worker, WorkerState, is_cheap, loader_attributes
 from procguard.adapters.torch.state.graph import Node
@@ -53,15 +59,36 @@ class LoaderTracker:
         check: changes if the pass yields other data.
         must_seek: whether the iterator has to call ``seek`` before it loads a batch.
         head: the first batches of a stream, which the iterator yields before those after the ``seek``.
+        spent: makes the next pass a spent one, with this many batches. See ``journal``.
+        placeholder: what a replay yields in place of a trained batch.
+        needs_stand_in: whether that has to be a real batch, because an error in a wrapper would be final.
+        keeps_iterator: whether the loader holds its own iterator, which the script may renew at any time.
+        samplers: functions that return the objects which choose the indices, by their path.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         sampling = [loader.generator, loaders.index_sampler(loader)]
         self.attributes = loader_attributes(loader.dataset, loader.collate_fn, sampling)
         self.loader = weakref.ref(loader)
+        self._twin = loaders.twin_of(loader)
+        """Stands in for a loader that the script has dropped while it still reads the iterator."""
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         self.first_batch = FirstBatch(self.attributes)
-        self._has_workers, self._is_ordered = bool(loader.num_workers), getattr(loader, "in_order", True)
+        self._has_workers = bool(loader.num_workers)
+        self.is_ordered = getattr(loader, "in_order", True) or loader.num_workers < 2
+        self.iterator: Callable[[], Any] = lambda: None
+        self.spent: int | None = None
+        self.placeholder: Any = {}
+        self._stand_in: Any = None
+        self.needs_stand_in = self.keeps_iterator = self.has_overlapping_passes = False
+        self._first_tensor: Callable[[], Any] = lambda: None
+        self.samplers = {
+            path: node.get for path, node in self.attributes.graph.nodes.items() if not node.is_data
+        }
+        libraries = {objects.library_of(type(get())) for get in self.samplers.values()}
+        self._has_custom_sampler = not libraries <= {"torch", "accelerate"}
+        self._turns: Turns | None = None
+        self._reload: ReloadRecord | None = None
         self.resume: LoaderRecord | None = None
         self.loads_iterated = False
         self.total, self.check = 0, [0, 0]
@@ -82,6 +109,38 @@ class LoaderTracker:
         self._history = (LOOKAHEAD + 1) * ranks if self.is_stream else LOOKAHEAD
         """How many draws a resume may have to repeat. One rank can read a stream for all."""
 
+    @property
+    def can_skip(self) -> bool:
+        return self.is_seekable or not self.is_stream
+
+    @property
+    def loaded(self) -> int:
+        """How many batches of the current pass this process has loaded."""
+        return max(0, self._yielded - (self._replayed["skipped"] if self._replayed else 0))
+
+    @property
+    def is_first_batch_kept(self) -> bool:
+        return self._first_tensor() is not None
+
+    def carry_over(self) -> None:
+        """Call at an origin that the current pass outlives."""
+        self._reload = self._reload_record(self._yielded)
+        self._first_tensor = lambda: None
+
+    def reopen(self, taken: int) -> None:
+        """Make the running iterator begin the pass that a replay expects, after ``taken`` batches."""
+        iterator, loader, first_tensor = self.iterator(), self.loader(), self._first_tensor
+        loaders.reopen(iterator, self._twin if loader is None else loader)
+        if list(islice(iterator, taken)):
+            self._first_tensor = first_tensor  # the wrappers have got that batch, not its repetition
+
+    def end_replay(self) -> None:
+        """No placeholder may reach training, even if the wrappers have taken fewer batches than before."""
+        loaders.catch_up(self.iterator())
+        self._placeholders = 0
+        self.placeholder = {}
+        self._stand_in = None
+
     def rewind(self) -> None:
         """Undo a pass that a restarted framework has begun before the resume."""
         self.attributes.apply(self._initial_order, marks=False)
@@ -96,6 +155,8 @@ class LoaderTracker:
         saved = None if resume is None else resume["workers"]
         current = None if resume is None else resume["current_pass"]
         if current is not None:
+            if self.needs_stand_in and current["placeholders"]:
+                self.placeholder = self._load_stand_in(loader)
             self._restore(current["start"])
         elif resume is not None:
             self.attributes.apply(resume["attributes"])
@@ -123,10 +184,25 @@ class LoaderTracker:
         if listener := current_listener():
             listener(self)
 
-    def begin_pass(self) -> None:
+    def begin_spent_pass(self, loader: DataLoader[Any]) -> tuple[int, Any]:
+        """Return how many batches the pass had, and one that stands in for them."""
+        count = self.spent or 0
+        self.spent = None
+        return count, self._load_stand_in(loader) if count else None
+
+    def _load_stand_in(self, loader: DataLoader[Any]) -> Any:
+        if self._stand_in is None:
+            with self.loading(), rng.preserved(self.first_batch.generators):
+                self._stand_in = loaders.untracked_batch(loader)
+        return self._stand_in
+
+    def begin_pass(self, iterator: Any) -> None:
+        self.iterator = weakref.ref(iterator)
+        self._first_tensor = lambda: None
         resume, self.resume = self.resume, None
         self._replayed = replayed = None if resume is None else resume["current_pass"]
-        self._workers.begin_pass(None if resume is None else resume["workers"], self._yielded)
+        workers = None if resume is None else resume["workers"]
+        self._workers.begin_pass(workers, self._yielded, is_stream=self.is_stream)
         if replayed is not None:
             self._restore(replayed["start"])
         self.first_batch.begin_pass(is_replayed=replayed is not None)
@@ -136,6 +212,16 @@ class LoaderTracker:
         stream = None if replayed is None else replayed.get("stream")
         self._stream = StreamLog(self._readers, self._history, stream)
         self.must_seek, self.has_used_bookmark = self.is_seekable and stream is not None, False
+        self._reload = None if replayed is None else replayed.get("reload")
+        turns = None if replayed is None else replayed.get("turns")
+        # Turns restart the checksum, so a pass that was saved without them continues without them.
+        lacks_turns = replayed is not None and replayed["check"] is not None and turns is None
+        self._turns = None
+        if self._has_custom_sampler and not lacks_turns:
+            self._turns = Turns(self.samplers, self.first_batch.generators, turns)
+
+    def batch_discarded(self, sent: WorkerState) -> None:
+        self._workers.record_discarded(sent)
 
     def stream_reader(self, dataset: Any, open_fetcher: loaders.OpenFetcher) -> StreamReader:
         return StreamReader(
@@ -173,13 +259,16 @@ class LoaderTracker:
             self._draws[self._drawn] = self._state(selector, declared=self._is_read_ahead)
         is_first_load = not (self._drawn or self._is_skipping or self.is_stream)
         try:
-            index = next_index()
+            with nullcontext() if self._turns is None else self._turns.calling(self._drawn):
+                index = next_index()
         finally:
+            if self._turns is not None and self._drawn in self._turns:
+                self.check[0] = 0  # a resume may lack the earlier turns
             self._drawn += 1
         self.check[0] = zlib.crc32(repr(index).encode(), self.check[0])
         if is_first_load and not self._has_workers:
             self.first_batch.requested_in_process(index)
-        elif is_first_load and self._is_ordered and not self._workers.are_lost:
+        elif is_first_load and self.is_ordered and not self._workers.are_lost:
             self.first_batch.requested(index, self._workers.states_before(0).get(0), self._workers.base_seed)
         return index
 
@@ -189,10 +278,13 @@ class LoaderTracker:
         while self._is_skipping:
             self.draw(next_index)
             self._yielded += 1
+            self.report_progress()
         return self._drawn - before
 
-    def take_placeholder(self) -> bool:
+    def take_placeholder(self, iterator: Any) -> bool:
         """Return whether the next batch was trained before the resume, and need not be loaded."""
+        if iterator is not self.iterator():
+            self.has_overlapping_passes = True
         if not self._placeholders:
             return False
         self._placeholders, self.total = self._placeholders - 1, self.total + 1
@@ -203,6 +295,8 @@ class LoaderTracker:
 
     def record(self, batch: Any, sent: WorkerState | None = None, bookmark: Bookmark | None = None) -> None:
         self.first_batch.arrived(batch)
+        if not self._yielded:
+            self._first_tensor = watch_batch(batch)
         if sent is not None:
             self._workers.record(self._yielded, sent)
         if self.is_stream:
@@ -218,43 +312,51 @@ class LoaderTracker:
 
     # --- saving -------------------------------------------------------------------------------------
 
-    def save(self, received: int, ahead: int | None) -> LoaderRecord:
+    def save(self, received: int, ahead: int | None, *, may_reload: bool = False) -> LoaderRecord:
         """Return the record of the current pass.
 
         Args:
             received: how many batches the training loop has received.
             ahead: how many more a wrapper holds. None if a resume must load every batch again.
+            may_reload: whether a wrapper may reject the placeholders.
         """
         if ahead:
             self._was_ahead = True
         self._is_read_ahead &= self._was_ahead or not received
         if ahead is None:
-            return self._save_pass(0, 0, loads_all=True)
+            return without_placeholders(self._save_pass(0, 0, loads_all=True, may_reload=True))
         skipped = max(0, self._yielded - ahead)
         # A stream has no indices to compare, so its last batch is loaded for the check.
-        loaded = min(1, skipped, received) if self.is_stream else 0
-        return self._save_pass(skipped - loaded, received - loaded)
+        loaded = min(1, skipped, received, max(0, self.loaded - ahead)) if self.is_stream else 0
+        return self._save_pass(skipped - loaded, received - loaded, may_reload=may_reload)
 
     def save_dispatched(self, skipped: int, head: int) -> LoaderRecord:
         """Like ``save``. A resume yields the first ``head`` of the ``skipped`` batches again."""
         return self._save_pass(min(skipped, self._yielded), 0, head=head)
 
     def _save_pass(
-        self, skipped: int, placeholders: int, *, head: int = 0, loads_all: bool = False
+        self,
+        skipped: int,
+        placeholders: int,
+        *,
+        head: int = 0,
+        loads_all: bool = False,
+        may_reload: bool = False,
     ) -> LoaderRecord:
-        attributes, stream = self.attributes.save(), None
-        if self.is_stream and skipped:
-            stream = self._stream.save(skipped, head)
-            stream["bookmarks"] = [self._stored_bookmark(each) for each in stream["bookmarks"]]
+        attributes = self.attributes.save()
         draws = {number: each for number, each in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),
             draws={number: self._stored(each) for number, each in draws.items()},
             skipped=skipped,
             placeholders=placeholders,
-            stream=stream,
+            stream=self._stream_record(skipped, head),
             check=list(self.check),
         )
+        if self._turns is not None:
+            current["turns"] = self._turns.save()
+        if may_reload:
+            current["reload"] = self._reload or self._reload_record(0)
         loads_all |= self.is_stream  # if its bookmarks fail
         workers = self._workers_record(0 if loads_all else skipped)
         workers["are_lost"] = self._workers.are_lost and (loads_all or skipped < len(workers["states"]))
@@ -266,6 +368,18 @@ class LoaderTracker:
             first_batch=self.first_batch.save(self._stored, is_in_pass=True),
         )
 
+    def _stream_record(self, skipped: int, head: int = 0) -> StreamRecord | None:
+        if not (self.is_stream and skipped):
+            return None
+        stream = self._stream.save(skipped, head)
+        stream["bookmarks"] = [self._stored_bookmark(each) for each in stream["bookmarks"]]
+        return stream
+
+    def _reload_record(self, skipped: int) -> ReloadRecord:
+        self.attributes.find_changes()
+        states = self._workers_record(0 if self.is_stream else skipped)["states"]
+        return ReloadRecord(skipped=skipped, states=states, stream=self._stream_record(skipped))
+
     def save_between_passes(self, *, with_attributes: bool, with_generators: bool = True) -> LoaderRecord:
         attributes = self.attributes.save()
         if not with_attributes:
@@ -273,6 +387,8 @@ class LoaderTracker:
                 self.attributes.capture(_is_generator, declared=False) if with_generators else empty_record()
             )
         workers = self._workers_record(self._yielded) if self._workers.is_persistent else None
+        if self.resume is not None:  # the loader has had no pass since the resume
+            workers = self.resume["workers"]
         first_batch = self.first_batch.save(self._stored, is_in_pass=False) if with_attributes else None
         return LoaderRecord(
             attributes=attributes,
@@ -370,7 +486,8 @@ def listening(listener: Listener | None) -> AbstractContextManager[None]:
 def _install() -> None:
     def find_tracker(loader: DataLoader[Any]) -> LoaderTracker | None:
         if (listener := current_listener()) is None:
-            return None
+            known = _trackers.get(loader) if type(loader).__hash__ is not None else None
+            return known if known is not None and known.keeps_iterator else None
         listener(tracker := tracker_of(loader))
         return tracker
 

@@ -23,14 +23,18 @@ class WorkerLog:
         """The state of each worker before the first batch that this pass has loaded."""
         self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
 
-    def begin_pass(self, saved: WorkersRecord | None, yielded: int) -> None:
+    def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, is_stream: bool) -> None:
         if saved is not None:
             self._first, self.are_lost = saved["states"], saved["are_lost"]
         else:
-            # Workers that were ahead of an interrupted pass have drawn numbers for lost batches.
             self._first = self.states_before(yielded) if self.is_persistent else {}
-            self.are_lost = self.is_persistent and not self.is_idle
+            # Timing decides how far the workers have read a stream whose pass was left early.
+            self.are_lost = is_stream and self.is_persistent and not self.is_idle
         self._recent, self.is_idle = {}, False
+
+    def record_discarded(self, sent: WorkerState) -> None:
+        """Call after ``begin_pass``, for each batch of the previous pass that was never delivered."""
+        self._first = self._first | {sent.worker: sent.state}
 
     def record(self, number: int, sent: WorkerState) -> None:
         self._recent.setdefault(sent.worker, deque(maxlen=LOOKAHEAD + 1)).append((number, sent.state))

@@ -1,0 +1,143 @@
+"""Records the inputs of a running iterator, so that a replay can give it the same ones.
+
+An endless sampler or generator reshuffles in the middle of its iteration, from the RNG state or the epoch of
+that moment. A *turn* is a call that has drawn random numbers, or before which the script has set a number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.data.records import Turn, TurnsRecord
+
+TURNS_MAX = 256
+RUN_HEAD, RUN_TAIL = 2, 4
+"""Of consecutive calls that all draw random numbers, only this many first and last ones are kept."""
+
+Numbers = dict[tuple[str, str], Any]
+
+
+class Turns:
+    """Follows the calls of one iterator, and repeats the inputs of those that ``saved`` covers.
+
+    Args:
+        owners: functions that return the objects which the iterator may read, by name.
+        generators: those of the script, from which it may draw besides the owners' and the global ones.
+
+    Attributes:
+        has_gaps: whether a turn was dropped. That matters only to an iterator that remembers its draws.
+    """
+
+    def __init__(
+        self,
+        owners: Mapping[str, Callable[[], Any]],
+        generators: Sequence[Any],
+        saved: TurnsRecord | None = None,
+    ) -> None:
+        self._owners = owners
+        members = [member for get in owners.values() for member in objects.members_of(get()).values()]
+        self._generators = [*generators, *filter(rng.is_generator, members)]
+        self._rng = rng.FrequentReader()
+        self._turns: dict[int, Turn] = dict(saved["turns"]) if saved else {}
+        self._calls = saved["calls"] if saved else 0
+        self.has_gaps = saved["has_gaps"] if saved else False
+        self._assigned = {(path, key) for turn in self._turns.values() for path, key, _ in turn["numbers"]}
+        """The numbers that the script has set. All others are left to the restarted script."""
+        self._first_numbers = self._numbers()
+        self._last_numbers = self._first_numbers
+        self._run = 0
+
+    def __contains__(self, call: int) -> bool:
+        return call in self._turns
+
+    @contextmanager
+    def calling(self, call: int) -> Iterator[None]:
+        if call < self._calls:
+            self._repeat(call)
+            try:
+                yield
+            finally:
+                if call + 1 == self._calls:
+                    self._last_numbers = self._numbers()
+            return
+        numbers = self._numbers()
+        was_assigned = self._find_assignments(numbers)
+        before = self._sources()
+        try:
+            yield
+        finally:
+            self._calls = call + 1
+            self._last_numbers = self._numbers()
+            has_drawn = not _is_same(before, self._sources())
+            self._run = self._run + 1 if has_drawn else 0
+            if has_drawn or was_assigned:
+                self._add(call, numbers, before if has_drawn else None)
+
+    def save(self) -> TurnsRecord:
+        self._find_assignments(self._numbers())
+        return TurnsRecord(calls=self._calls, turns=dict(self._turns), has_gaps=self.has_gaps)
+
+    def _find_assignments(self, numbers: Numbers) -> bool:
+        changed = {place for place, value in numbers.items() if value != self._last_numbers.get(place, value)}
+        # A restarted script has already set these for the resumed epoch, so a replay first takes that back.
+        for place in sorted((changed - self._assigned) & self._first_numbers.keys()):
+            first = self._turns.get(0, Turn(numbers=[], random=None))
+            self._turns[0] = {**first, "numbers": [*first["numbers"], (*place, self._first_numbers[place])]}
+        self._assigned |= changed
+        return bool(changed)
+
+    def _add(self, call: int, numbers: Numbers, random: rng.Sources | None) -> None:
+        if random is not None:
+            rng.compact(random["shared"])
+        assigned = [(*place, value) for place, value in numbers.items() if place in self._assigned]
+        self._turns[call] = Turn(numbers=assigned, random=random)
+        if self._run > RUN_HEAD + RUN_TAIL:
+            self.has_gaps = True
+            self._drop_random(call - RUN_TAIL)
+        if len(self._turns) > TURNS_MAX:
+            self.has_gaps = True
+            del self._turns[min(self._turns.keys() - {0})]
+
+    def _drop_random(self, call: int) -> None:
+        numbers = self._turns.pop(call)["numbers"]
+        previous = max(earlier for earlier in self._turns if earlier < call)
+        if numbers != self._turns[previous]["numbers"]:
+            self._turns[call] = Turn(numbers=numbers, random=None)
+
+    def _repeat(self, call: int) -> None:
+        if (turn := self._turns.get(call)) is None:
+            return
+        for path, key, value in turn["numbers"]:
+            if path in self._owners and (owner := self._owners[path]()) is not None:
+                objects.assign(owner, key, value)
+        if turn["random"] is not None:
+            rng.restore_sources(turn["random"], self._generators)
+
+    def _numbers(self) -> Numbers:
+        return {
+            (path, key): value
+            for path, get in self._owners.items()
+            for key, value in objects.members_of(get()).items()
+            if type(value) in (bool, int, float)
+        }
+
+    def _sources(self) -> rng.Sources:
+        return rng.Sources(shared=self._rng.read(), own=list(map(rng.state_of, self._generators)))
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    if first is second:
+        return True
+    if isinstance(first, dict):
+        return _is_same(list(first.values()), list(second.values()))
+    if isinstance(first, list):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    if isinstance(first, (torch.Tensor, np.ndarray)):
+        return np.asarray(first).tobytes() == np.asarray(second).tobytes()
+    return bool(first == second)
