@@ -111,7 +111,7 @@ class Session:
             may_diverge=True,
             needs_every_rank=needs_every_rank,
             overhead=overhead,
-            check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects)),
+            check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects), caveat=state.caveat),
         )
         with resuming():
             self._snapshots.resume(self._read, self._load)
