@@ -9,9 +9,9 @@ from procguard.adapters import auto
 
 
 @contextmanager
-def auto_prepared(directory):
+def auto_prepared(directory, **options):
     """Within the block, trainers behave as under ``--auto-prepare``. None means no checkpoint directory."""
-    auto.auto_prepare(checkpoint_dir=directory)
+    auto.auto_prepare(checkpoint_dir=directory, **options)
     try:
         yield
     finally:
