@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-import time
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -18,9 +17,10 @@ from procguard.adapters.auto.mode import Training
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.edits.fingerprints import note_seed
 from procguard.adapters.torch.one_world.lightning_directories import ModelDirectories
-from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks, package_of
+from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
 from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
 from procguard.adapters.torch.one_world.lightning_settings import LightningSettings
+from procguard.adapters.torch.one_world.lightning_state import EpochSums, clocks, log_steps
 from procguard.adapters.torch.one_world.lightning_versions import FETCHER_HOOKS, HOOKS, require_hooks
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
 from procguard.adapters.torch.one_world.trainer_session import (
@@ -32,7 +32,6 @@ from procguard.adapters.torch.one_world.trainer_session import (
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
 from procguard.adapters.torch.state.data.replay import Source
-from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.adapters.torch.state.objects import assign, members_of
@@ -85,43 +84,10 @@ def use_all_ranks(trainer: Any) -> None:
         trainer._accelerator_connector = type(connector)(**arguments | chosen)
 
 
-def _log_steps(validation: Any) -> Registered:
-    """Lightning's own checkpoint lacks the step at which a validation logs with ``on_step=True``."""
-
-    def counts() -> dict[int, int]:
-        return getattr(validation, "_seen_batches_per_dataloader", {})
-
-    registered = Registered()
-    registered.add("validation", lambda saved: counts().update(saved), lambda: dict(counts()))
-    return registered
-
-
-def _clocks(trainer: Any) -> Registered:
-    """Save Lightning's readings of a clock as ages, because the next process has another clock."""
-    registered = Registered()
-
-    def add(name: str, readings: dict[Any, Any], key: Any, clock: Callable[[], float]) -> None:
-        def save() -> float | None:
-            return None if readings.get(key) is None else clock() - readings[key]
-
-        def load(age: float | None) -> None:
-            if age is not None:
-                readings[key] = clock() - age
-
-        registered.add(name, load, save)
-
-    add("validation", vars(trainer), "_last_val_time", time.monotonic)
-    for name, callback in named_by_class(trainer.callbacks).items():
-        if getattr(callback, "_train_time_interval", None):
-            add(name, vars(callback), "_last_time_checked", time.monotonic)
-        if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
-            add(name, getattr(callback, "_t0s", {}), trainer.state.stage, time.perf_counter)
-    return registered
-
-
 class _LaterFields(TypedDict, total=False):
     """The checkpoints of earlier releases lack these."""
 
+    log_calls: dict[str, dict[str, Any]]
     keeps_iterator: bool
     """Whether the latest reload has returned the same loaders, with a generator that continues."""
 
@@ -161,8 +127,7 @@ class _Loop:
         self._numbers_before_loaders: list[dict[str, Any]] = []
         self._keeps_iterator = False
         self._skipped = self._total_batches = 0
-        self._sums: dict[str, Any] = {}
-        """The saved sums of ``self.log(on_epoch=True)``, until the module logs each name again."""
+        self._sums = EpochSums(trainer)
         self._settings = LightningSettings(trainer, patches)
         wrap(patches, self._fit, "setup_data", self._setup_data)
         wrap(patches, trainer, "_run_stage", self._run_stage)
@@ -175,7 +140,13 @@ class _Loop:
         wrap(patches, self._epochs, "on_run_start", self._begin_batches)
         wrap(patches, self._epochs, "advance", self._advance)
         wrap(patches, self._trainer._logger_connector, "on_batch_start", self._begin_batch)
-        wrap(patches, self._epochs._results, "update_metrics", torch.compiler.disable(self._update_metrics))
+        wrap(
+            patches,
+            self._epochs._results,
+            "update_metrics",
+            torch.compiler.disable(self._sums.update_metrics),
+        )
+        wrap(patches, self._fit, "on_advance_end", self._sums.end_epoch)
         wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
         wrap(patches, self._epochs.val_loop, "_evaluation_step", with_progress)
         wrap(patches, self._fit, "on_run_end", self._finish)
@@ -245,8 +216,8 @@ class _Loop:
                 LOOP_PART: self,
                 "directories": directories,
                 "hooks": CheckpointHooks(trainer),
-                "clocks": _clocks(trainer),
-                "log_steps": _log_steps(self._epochs.val_loop),
+                "clocks": clocks(trainer),
+                "log_steps": log_steps(self._epochs.val_loop),
             },
             settings=self._settings.with_data(self._loaders),
             script_model=trainer.lightning_module,
@@ -283,11 +254,7 @@ class _Loop:
     def save(self) -> LoopRecord:
         trainer, fetcher = self._trainer, self._fit._data_fetcher
         batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
-        sums = {
-            name: {key: getattr(each, key) for key in each._defaults}
-            for name, each in self._epochs._results.items()
-            if each.is_tensor and each.meta.on_epoch and not each.has_reset
-        }
+        sums, log_calls = self._sums.save()
         # With manual optimization, only the module knows whether its gradients are still needed.
         is_manual = not trainer.lightning_module.automatic_optimization
         return {
@@ -299,7 +266,8 @@ class _Loop:
             "skipped": self._skipped,
             "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
             "ranks": trainer.world_size,
-            "sums": encoded(self._sums | sums),
+            "sums": encoded(sums),
+            "log_calls": log_calls,
             "gradients": [each.grad for each in trainer.strategy.model.parameters()] if is_manual else [],
         }
 
@@ -319,7 +287,6 @@ class _Loop:
         return []
 
     def _begin_epoch(self, original: Method) -> None:
-        self._sums = {}
         reloads = self._trainer.reload_dataloaders_every_n_epochs
         if self._session.is_resuming and reloads and self._saved["loaders_created"][0]:
             self._create_loaders_as_in(*self._saved["loaders_created"])
@@ -364,7 +331,9 @@ class _Loop:
 
     def _return_to_position(self, fetcher: Any) -> None:
         trainer, saved = self._trainer, self._saved
-        position, self._skipped, self._sums = saved["position"], saved["skipped"], decoded(saved["sums"])
+        position = saved["position"]
+        self._skipped = saved["skipped"]
+        self._sums.load(decoded(saved["sums"]), saved.get("log_calls", {}))
         assert position is not None
         if saved["ranks"] != trainer.world_size:
             _log.warning(
@@ -428,11 +397,6 @@ class _Loop:
         if (total := self._epochs.batch_progress.total.ready) != self._total_batches:
             self._total_batches = total
             self._session.step_ended(self._trainer.global_step)
-
-    def _update_metrics(self, original: Method, name: str, *args: Any, **kwargs: Any) -> None:
-        if (sums := self._sums.pop(name, None)) is not None:
-            vars(self._epochs._results[name]).update(sums)
-        original(name, *args, **kwargs)
 
     def _finish(self, original: Method) -> None:
         self._position.is_finished = True

@@ -18,6 +18,7 @@ HOOKS = (
     "fit_loop.setup_data",
     "fit_loop.on_run_start",
     "fit_loop.on_advance_start",
+    "fit_loop.on_advance_end",
     "fit_loop.on_run_end",
     "fit_loop.state_dict",
     "fit_loop.load_state_dict",

@@ -25,7 +25,13 @@ from procguard.adapters.torch.state.object_values import (
     omitted,
 )
 from procguard.adapters.torch.state.shortcuts.settled import SettledModules
-from procguard.adapters.torch.state.signatures import TooLarge, partial_signature, signature, tensor_signature
+from procguard.adapters.torch.state.signatures import (
+    TooLarge,
+    is_dense,
+    partial_signature,
+    signature,
+    tensor_signature,
+)
 from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
 
 ROOTS = ""
@@ -175,13 +181,16 @@ class Attributes:
 
     def find_changes(self) -> None:
         paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
+        encoder = ObjectEncoder(self.graph)
         for watch, _, members in self._members(self._watches[path] for path in paths):
             changed, scalars = watch.changed, watch.scalars
             changed.update(watch.initial.keys() - members.keys())
             for key, value in members.items():
                 if value is scalars.get(key, _MISSING) or key in changed or watch.node.ignores(value):
                     continue
-                if watch.initial.get(key, _MISSING) != self._signature(watch.node, key, value):
+                # After ``weight.data = copy.data``, the copy is as it was, but the next update changes it.
+                is_tied = key.startswith(objects.TENSOR) and is_dense(value) and encoder.weight_sharing(value)
+                if is_tied or watch.initial.get(key, _MISSING) != self._signature(watch.node, key, value):
                     changed.add(key)
 
     def _members(

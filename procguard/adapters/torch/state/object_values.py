@@ -103,7 +103,7 @@ class ObjectEncoder(Encoder):
     def _tensor(self, tensor: torch.Tensor) -> Any:
         if not is_dense(tensor):
             return omitted(tensor)
-        if (path := self._weight_sharing(tensor)) is not None:
+        if (path := self.weight_sharing(tensor)) is not None:
             return {TYPE_KEY: "weight", "path": path}
         data = tensor.detach().clone() if self._copies else tensor.detach()
         if tensor.is_cpu and not (is_dtensor(tensor) or (tensor.requires_grad and tensor.is_leaf)):
@@ -115,7 +115,7 @@ class ObjectEncoder(Encoder):
             "is_trained": tensor.requires_grad and tensor.is_leaf,
         } | facts
 
-    def _weight_sharing(self, tensor: torch.Tensor) -> str | None:
+    def weight_sharing(self, tensor: torch.Tensor) -> str | None:
         """Return the path of the weight that is the same memory as ``tensor``, if there is one."""
         for path, weight in self._unexamined_weights.pop(tensor.shape, ()):
             if is_dense(weight):

@@ -106,7 +106,7 @@ def checksum(*tensors):
     return zlib.crc32(repr([tensor.tolist() for tensor in tensors]).encode())
 
 
-def draw(front_end, seed, **fixed):
+def draw(front_end, seed):
     generator = random.Random(f"{front_end.__name__} {seed}")
     example = {}
     for choices, share in ((sources.CHOICES, 0.5), (front_end.CHOICES, generator.choice([0.1, 0.25, 0.4]))):
@@ -118,7 +118,10 @@ def draw(front_end, seed, **fixed):
     example["snapshot_every"] = generator.choice([1, 2, 3])
     shares = sorted(round(generator.uniform(0, 0.99), 2) for _ in range(generator.choice([1, 2])))
     example["faults"] = [(generator.choice(["crash", "stop"]), share) for share in shares]
-    return example | fixed
+    for pair in getattr(front_end, "CONFLICTS", ()):
+        if example.keys() >= set(pair):
+            del example[generator.choice(pair)]
+    return example
 
 
 def compare(front_end, example):

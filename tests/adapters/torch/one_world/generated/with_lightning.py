@@ -87,6 +87,14 @@ CHOICES = {
     "combined": ["min_size", "max_size_cycle"],
     "passes_loader": [True],
 }
+CONFLICTS = (
+    ("accumulate_grad_batches", "GradientAccumulationScheduler"),
+    ("BackboneFinetuning", "StochasticWeightAveraging"),
+    ("ModelPruning", "StochasticWeightAveraging"),
+    ("ModelPruning", "EMAWeightAveraging"),
+    ("ModelPruning", "WeightAveraging"),
+)
+"""Lightning itself fails with both choices of such a pair."""
 CLOCK_READERS = (
     "lightning.pytorch.callbacks.timer",
     "lightning.pytorch.callbacks.model_checkpoint",
@@ -94,7 +102,7 @@ CLOCK_READERS = (
     "lightning.pytorch.loops.fit_loop",
     "lightning.pytorch.loops.evaluation_loop",
     "lightning.pytorch.loops.training_epoch_loop",
-    "procguard.adapters.torch.one_world.lightning",
+    "procguard.adapters.torch.one_world.lightning_state",
 )
 
 
@@ -139,6 +147,10 @@ def module_of(example, record):
             record("batch", self.global_step, (self.current_epoch, batch_idx, checksum(batch["x"])))
             loss = self.network(**batch)["loss"]
             self.log("loss", loss, on_epoch=True, batch_size=2)
+            if batch_idx == 1:
+                self.log(
+                    "loss of one batch", loss, on_step=False, on_epoch=True, reduce_fx="max", batch_size=2
+                )
             return loss
 
         def validation_step(self, batch, batch_idx):
@@ -193,12 +205,12 @@ def train(example, attempt):
             stack.enter_context(auto_prepared(attempt.directory / "run", **attempt.options))
         module = module_of(example, attempt.record)
         arguments = arguments_of(example) | observers(attempt.record)
-        trainer = pl.Trainer(accelerator="cpu", default_root_dir=attempt.directory, **arguments)
+        trainer = pl.Trainer(accelerator="cpu", default_root_dir=attempt.directory / "output", **arguments)
         trainer.fit(module, loader_of(example) if example.get("passes_loader") else None)
     return {
         "weights": checksum(*(parameter for _, parameter in sorted(module.named_parameters()))),
         "steps and epochs": (trainer.global_step, trainer.current_epoch),
         "learning rates": [group["lr"] for group in trainer.optimizers[0].param_groups],
         "best models": [Path(saver.best_model_path).name for saver in trainer.checkpoint_callbacks],
-        "files": sorted(path.name for path in attempt.directory.rglob("*.ckpt")),
+        "files": sorted(path.name for path in attempt.directory.glob("output/**/*.ckpt")),
     }

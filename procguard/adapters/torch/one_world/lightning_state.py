@@ -1,0 +1,102 @@
+"""The state of Lightning's loops that its own checkpoints lack."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from procguard.adapters.patching import replaced
+from procguard.adapters.torch.one_world.lightning_hooks import package_of
+from procguard.adapters.torch.one_world.trainer_session import named_by_class
+from procguard.adapters.torch.state.declared import Registered
+
+
+def log_steps(validation: Any) -> Registered:
+    """Lightning's own checkpoint lacks the step at which a validation logs with ``on_step=True``."""
+
+    def counts() -> dict[int, int]:
+        return getattr(validation, "_seen_batches_per_dataloader", {})
+
+    registered = Registered()
+    registered.add("validation", lambda saved: counts().update(saved), lambda: dict(counts()))
+    return registered
+
+
+def clocks(trainer: Any) -> Registered:
+    """Save Lightning's readings of a clock as ages, because the next process has another clock."""
+    registered = Registered()
+
+    def add(name: str, readings: dict[Any, Any], key: Any, clock: Callable[[], float]) -> None:
+        def save() -> float | None:
+            return None if readings.get(key) is None else clock() - readings[key]
+
+        def load(age: float | None) -> None:
+            if age is not None:
+                readings[key] = clock() - age
+
+        registered.add(name, load, save)
+
+    add("validation", vars(trainer), "_last_val_time", time.monotonic)
+    for name, callback in named_by_class(trainer.callbacks).items():
+        if getattr(callback, "_train_time_interval", None):
+            add(name, vars(callback), "_last_time_checked", time.monotonic)
+        if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
+            add(name, getattr(callback, "_t0s", {}), trainer.state.stage, time.perf_counter)
+    return registered
+
+
+class EpochSums:
+    """The sums of ``self.log(on_epoch=True)``. A saved sum waits until the module logs its name again."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._results = trainer.fit_loop.epoch_loop._results
+        self._sums: dict[str, Any] = {}
+        self._calls: dict[str, dict[str, Any]] = {}
+
+    def save(self) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+        """Return the sums, and the arguments with which each was logged."""
+        sums, calls = dict(self._sums), dict(self._calls)
+        for key, result in self._results.items():
+            if result.is_tensor and result.meta.on_epoch and not result.has_reset:
+                sums[key] = {name: getattr(result, name) for name in result._defaults}
+                calls[key] = _call_of(result.meta)
+        return sums, calls
+
+    def load(self, sums: dict[str, Any], calls: dict[str, dict[str, Any]]) -> None:
+        self._sums = sums
+        self._calls = calls
+
+    def update_metrics(self, original: Callable[..., Any], key: str, *args: Any, **kwargs: Any) -> None:
+        if (sums := self._sums.pop(key, None)) is not None:
+            vars(self._results[key]).update(sums)
+        original(key, *args, **kwargs)
+
+    def end_epoch(self, original: Callable[..., Any]) -> None:
+        """Add the names that the module has logged in this epoch, but not since the resume."""
+        module, calls = self._trainer.lightning_module, self._calls
+        missing = {key: sums for key, sums in self._sums.items() if key in calls}
+        self.load({}, {})
+        for key, sums in missing.items():
+            arguments = dict(calls[key])
+            with replaced(vars(module), {"_current_fx_name": arguments.pop("hook")}):
+                package_of(self._trainer).LightningModule.log(module, value=0.0, batch_size=1, **arguments)
+            vars(self._results[key]).update(sums)
+        original()
+        for key in missing:
+            del self._results[key]  # Lightning rejects a later call whose other arguments differ
+
+
+def _call_of(meta: Any) -> dict[str, Any]:
+    return {
+        "hook": meta.fx,
+        "name": meta.name,
+        "prog_bar": meta.prog_bar,
+        "logger": meta.logger,
+        "on_step": meta.on_step,
+        "on_epoch": True,
+        "reduce_fx": meta.reduce_fx.__name__,
+        "sync_dist": meta.sync.should,
+        "rank_zero_only": meta.sync.rank_zero_only,
+    }
