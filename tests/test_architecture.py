@@ -29,6 +29,7 @@ PACKAGE = REPOSITORY / "procguard"
 
 PURE = {
     "adapters.auto.matching",
+    "adapters.torch.one_world.epochs.machine",
     "adapters.torch.one_world.nan.rules",
     "adapters.torch.replicas.data.batch_order",
     "adapters.torch.replicas.loop.position",

@@ -24,6 +24,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.internals.frames import consumer_code, is_leaving_loop, is_raising_in
 from procguard.adapters.torch.one_world import early_exit
 from procguard.adapters.torch.one_world.attendance import Attendance
+from procguard.adapters.torch.one_world.epochs.machine import EpochMachine, Phase
 from procguard.adapters.torch.one_world.session import Session
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
@@ -74,7 +75,9 @@ class EpochLoop:
     def __init__(
         self, model: nn.Module, optimizers: Sequence[Any], objects: Sequence[Any], engine: Any = None
     ) -> None:
-        self._model, self._engine, self._generators = model, engine, generators_in(objects)
+        self._model = model
+        self._engine = engine
+        self._generators = generators_in(objects)
         schedulers = [inner_scheduler(each) for each in objects]
         self._schedulers = [each for each in schedulers if isinstance(each, LRScheduler)]
         self._rank: int = dist.get_rank() if dist.is_initialized() else 0
@@ -83,15 +86,21 @@ class EpochLoop:
         declared = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
         self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
         self._random = rng.read_sources(self._generators)
-        self._objects, self._scalars = objects, scalars_in(objects)
+        self._objects = objects
+        self._scalars = scalars_in(objects)
         self._left_by: tuple[str, int] | None = None
         self._unraised: CheckpointError | None = None
-        self._has_failed_in_step = False
         self._repeating = ExitStack()
         self._settings: list[dict[str, Any]] = []
-        self._epoch = self._steps = self._missed_steps = self._steps_before_epoch = self._engine_steps = 0
-        self._has_begun = self._is_leaving = self._is_closed = self._has_warned = False
-        self._has_updated = self._is_step_complete = self._has_fetched = self._was_training = False
+        self._machine = EpochMachine()
+        self._engine_steps = 0
+        self._was_training = False
+        """The model's mode at the latest update."""
+        self._has_warned = False
+
+    @property
+    def caveat(self) -> str:
+        return self.loaders.caveat
 
     @property
     def parts(self) -> dict[str, Part]:
@@ -109,7 +118,7 @@ class EpochLoop:
             raise
 
     def follow(self, loader: Any) -> None:
-        if not self._is_closed:
+        if self._machine.phase is not Phase.CLOSED:
             self.loaders.add(loader)
 
     def attach(self, session: Session, forgotten: ForgottenState) -> None:
@@ -119,45 +128,46 @@ class EpochLoop:
                 f"step {session.step} was saved without loader=, so its epoch and batch are unknown; finish "
                 "that job with its earlier script, or choose another checkpoint directory"
             )
-        self._session, self._forgotten, self._attendance = session, forgotten, Attendance(session)
-        self._steps = session.step - self._missed_steps
+        self._session = session
+        self._forgotten = forgotten
+        self._attendance = Attendance(session)
+        self._machine.steps = session.step - self._machine.missed_steps
         self._engine_steps = getattr(self._engine, "global_steps", 0)
         # This runs before the session's exit handler, which would save the middle of a step.
         atexit.register(self._at_exit)
 
     def save(self) -> EpochsRecord:
         return EpochsRecord(
-            epoch=self._epoch,
+            epoch=self._machine.epoch,
             random=self._random,
             scalars=self._scalars,
             loaders=self.loaders.save(),
             left_by=self._left_by,
-            missed_steps=self._session.step - self._steps,
+            missed_steps=self._session.step - self._machine.steps,
         )
 
     def layout(self) -> None:
         """The record has no sharded tensors, and ``save`` does not work during a resume."""
 
     def load(self, record: EpochsRecord) -> list[str]:
-        if not self._has_begun:
-            self._epoch, self._random, self._left_by = record["epoch"], record["random"], record["left_by"]
-            self.loaders.saved, self._scalars = record["loaders"], record["scalars"]
-            self._missed_steps = record.get("missed_steps", 0)
+        if self._machine.phase is Phase.CREATED:
+            self._machine.epoch = record["epoch"]
+            self._random = record["random"]
+            self._left_by = record["left_by"]
+            self._scalars = record["scalars"]
+            self.loaders.saved = record["loaders"]
+            self._machine.missed_steps = record.get("missed_steps", 0)
         return []
 
     # --- epochs -------------------------------------------------------------------------------------
 
     def epochs(self, start: int, stop: int) -> Iterator[int]:
-        if self._has_begun or self._is_closed:
-            raise UsageError(
-                "this Checkpointer has already run its epochs; use one loop for all phases of training, or "
-                "give each phase its own Checkpointer and directory"
-            )
-        self._has_begun, self._settings = True, [_numbers_in(each) for each in self._hyperparameters()]
+        self._machine.begin()
+        self._settings = [_numbers_in(each) for each in self._hyperparameters()]
         if self.loaders.saved is None:
-            self._epoch = start
+            self._machine.epoch = start
         elif self._stays_out_of_loop():
-            stop = self._epoch
+            stop = self._machine.epoch
             self._session.announce_early_exit()
             self._record_end_at_exit()
         self._left_by = None
@@ -165,25 +175,27 @@ class EpochLoop:
 
     def _run(self, stop: int) -> Iterator[int]:
         consumer = consumer_code()
-        while self._epoch < stop:
+        while self._machine.epoch < stop:
             self._begin_epoch()
             try:
-                yield self._epoch
+                yield self._machine.epoch
             except GeneratorExit:
                 if is_leaving_loop():
                     self._leave_in_finalizer()
                 elif is_raising_in(consumer):
-                    self._has_failed_in_step = not self.is_step_complete
+                    self.poll_updates()
+                    self._machine.error_raised()
                 raise
-            if self._is_closed:
+            if self._machine.phase is Phase.CLOSED:
                 return
             if self.loaders.saved is not None:
                 raise UsageError(
-                    f"the resumed epoch {self._epoch} did not read the loader where it was saved; pass the "
-                    "same loaders in the same order, or choose another checkpoint directory"
+                    f"the resumed epoch {self._machine.epoch} did not read the loader where it was saved; "
+                    "pass the same loaders in the same order, or choose another checkpoint directory"
                 )
+            is_followed = self._machine.has_epoch_read_loader
             self._end_epoch()
-            if self.is_step_complete and not self._has_fetched:
+            if self.is_step_complete and not is_followed:
                 self._end_unfollowed_epoch()
         self._finish()
 
@@ -191,23 +203,25 @@ class EpochLoop:
         if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
             self.loaders.return_to_position()
         if self.loaders.saved is None:
-            self._random, self._scalars = rng.read_sources(self._generators), scalars_in(self._objects)
+            self._random = rng.read_sources(self._generators)
+            self._scalars = scalars_in(self._objects)
         else:
             assign_scalars(self._objects, self._scalars)
             for optimizer in self._updates.optimizers:  # the load has added this epoch's groups
                 self._repeating.enter_context(replaced(vars(optimizer), {"add_param_group": _ignore}))
             rng.restore_sources(self._random, self._generators)
-        self._steps_before_epoch, self._has_fetched, self._has_updated = self.step, False, False
+        self.poll_updates()
+        self._machine.begin_epoch()
         self.loaders.begin_epoch()
 
-    def _end_epoch(self, *, is_complete: bool = True) -> None:
-        self._epoch += is_complete
+    def _end_epoch(self) -> None:
+        self._machine.end_epoch()
         self._updates.end_epoch()
         self._forgotten.epoch_ended()
         self.loaders.end_epoch()
 
     def _end_unfollowed_epoch(self) -> None:
-        if self.step > self._steps_before_epoch and not self._has_warned:
+        if self._machine.has_epoch_trained and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "An epoch has trained without reading a loader of the Checkpointer in the training thread, "
@@ -222,16 +236,16 @@ class EpochLoop:
     @property
     def step(self) -> int:
         self.poll_updates()
-        return self._steps
+        return self._machine.steps
 
     @property
     def _job_step(self) -> int:
-        return self.step + self._missed_steps
+        return self.step + self._machine.missed_steps
 
     @property
     def is_step_complete(self) -> bool:
         self.poll_updates()
-        return self._is_step_complete
+        return self._machine.is_step_complete
 
     def report_update(self) -> None:
         """Where updates are visible, the script's word could only put a snapshot inside an accumulation."""
@@ -245,31 +259,25 @@ class EpochLoop:
             self._updated()
 
     def _updated(self) -> None:
-        if not self._has_updated and self.loaders.saved is None:
-            self._steps += 1
-            self._has_updated = self._is_step_complete = True
+        if self.loaders.saved is None and self._machine.updated():
             self._was_training = self._model.training
             self.loaders.updated()
 
     def is_evaluating(self) -> bool:
         has_left_training_mode = self._was_training and not self._model.training
-        return not torch.is_grad_enabled() or (
-            has_left_training_mode and self.step > self._steps_before_epoch
-        )
+        return not torch.is_grad_enabled() or (has_left_training_mode and self._machine.has_epoch_trained)
 
     def pass_ended(self) -> None:
-        self._has_fetched = True
-        if self._has_begun and not self._is_leaving:
-            self._attendance.leave(self._epoch, self._job_step)
+        self._machine.loader_read()
+        if self._machine.is_in_loop:
+            self._attendance.leave(self._machine.epoch, self._job_step)
 
     def pass_continues(self, *, may_evaluate: bool = False) -> None:
-        if self._attendance.come_back(self._epoch, self._job_step, may_evaluate=may_evaluate):
-            self._is_step_complete = True
+        if self._attendance.come_back(self._machine.epoch, self._job_step, may_evaluate=may_evaluate):
+            self._machine.peers_wait()
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
-        if not self._has_begun:
-            raise UsageError("with loader=, train inside of `for epoch in checkpointer.epochs(count)`")
-        self._is_step_complete = False
+        self._machine.end_step()
         self._forgotten.step_ended(each.loader for each in self.loaders.followed)
         try:
             self._attendance.end_step(self._job_step, is_inside_pass=is_inside_pass)
@@ -277,13 +285,12 @@ class EpochLoop:
             self._detach()
             raise
         finally:
-            self._missed_steps = max(self._missed_steps, self._session.step - self._steps)
+            self._machine.job_reached(self._session.step)
 
     def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None:
         if is_leading:
-            self._has_updated, self._has_fetched = False, True
+            self._machine.batch_fetched(is_evaluation=is_evaluation)
         if is_leading and not is_evaluation:
-            self._is_step_complete = False
             self._updates.begin_batch()
         if not is_evaluation and self.loaders.saved is None:
             self._session.batch_fetched(batch)
@@ -338,9 +345,9 @@ class EpochLoop:
             self._unraised = None
             atexit.unregister(self._at_exit)
             raise error
-        if self._is_closed:
+        if self._machine.phase is Phase.CLOSED:
             return
-        if self._has_failed_in_step:  # the script has caught the error
+        if self._machine.phase is Phase.INTERRUPTED:  # the script has caught the error
             self.close_after_error()
             return
         self.pass_continues()
@@ -352,13 +359,14 @@ class EpochLoop:
         self._left_by = early_exit.this_process()
         self._session.announce_early_exit()
         if self.loaders.saved is None and not self.loaders.leave_pass():
-            self._end_epoch(is_complete=self.step > self._steps_before_epoch)
+            self.poll_updates()
+            self._end_epoch()
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
             self._finish()
         self._record_end_at_exit()
 
     def _stop_training(self) -> None:
-        self._is_leaving = True
+        self._machine.stop_training()
         self._attendance.close()
 
     @property
@@ -369,7 +377,7 @@ class EpochLoop:
         self.pass_continues()
         self._stop_training()
         try:
-            if self.loaders.saved is not None and self._has_begun:
+            if self.loaders.saved is not None and self._machine.phase is Phase.CLOSING:
                 _log.warning(
                     "Resuming after the last epoch, so the loop assigns no variables. If the rest of the "
                     "script needs one, such as the epoch or the loss, keep it in a dictionary in state"
@@ -390,7 +398,7 @@ class EpochLoop:
             self._detach()
 
     def _detach(self) -> None:
-        self._is_closed = True
+        self._machine.close()
         self._repeating.close()
         atexit.unregister(self._at_exit)
         self._updates.close()
