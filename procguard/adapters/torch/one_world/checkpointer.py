@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.model.parameter_groups import parameters_of
-from procguard.adapters.torch.one_world.epochs import EpochLoop
+from procguard.adapters.torch.one_world.epochs.loop import EpochLoop
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
 from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
 from procguard.adapters.torch.state.declared import UnusedEntries
