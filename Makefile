@@ -216,7 +216,7 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 # Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
-		optuna trl peft sentence-transformers 'jsonargparse[signatures]' \
+		hydra-core pytorch-ignite optuna trl peft sentence-transformers 'jsonargparse[signatures]' \
 		hjson py-cpuinfo einops msgpack ninja --editable '.[bucket,dev,lightning,transformers,torchft]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4

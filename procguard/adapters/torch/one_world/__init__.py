@@ -11,4 +11,5 @@ Each front end describes its job with a ``JobState``, and tells a ``Session`` wh
   Transformers 5.2, and ``transformers_split`` from 5.3.
 - ``lightning_hooks``, ``lightning_ranks``, ``lightning_settings``, ``lightning_versions``: Lightning's
   checkpoint hooks, its choice of devices, the script's settings, and what a version must have.
+- ``lightning_state``: what Lightning's own checkpoints lack.
 """

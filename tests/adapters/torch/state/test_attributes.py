@@ -95,3 +95,29 @@ def test_a_list_that_serves_as_a_dataset_is_not_read_in_each_snapshot(monkeypatc
     assert not attributes.capture(lambda *_: True, declared=True)["members"]
     rows[-2:] = rows[-1], rows[-2]
     assert attributes.save()["members"]
+
+
+def test_an_object_keeps_the_clock_reading_from_which_it_computes_its_state():
+    class Stopwatch:
+        def __init__(self):
+            self.began = now
+            self.earlier = self.laps = 0
+
+        def state_dict(self):
+            return {"seconds": self.earlier + now - self.began}
+
+        def load_state_dict(self, state):
+            self.earlier = state["seconds"]
+
+    now = 100.0
+    first = Stopwatch()
+    attributes = Attributes(lambda: {"watch": first})
+    first.began = 101.0
+    first.laps = 3
+    now = 110.0
+    record = attributes.save()
+    now = 5.0
+    second = Stopwatch()
+    assert Attributes(lambda: {"watch": second}).load(record) == []
+    assert second.state_dict() == {"seconds": 9.0}
+    assert second.laps == 3

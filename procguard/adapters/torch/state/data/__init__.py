@@ -2,7 +2,7 @@
 
 - ``position``: the loaders that the training loop reads. ``layers``: their wrappers and kept iterators.
 - ``journal``: the requests and passes that a resume repeats, from their ``origin``, with their ``turns``.
-- ``replay``: repeats them.
+- ``replay``: repeats them. ``caveats``: why that may not be exact.
 - ``other_loaders``: the persistent workers of the rest.
 - ``tracker``: follows one ``DataLoader``. ``workers``: its counterpart in the loader's worker processes.
 - ``streams``: reads an ``IterableDataset`` and returns it to a batch, with ``stream_members`` and

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -79,7 +78,7 @@ class Origin:
     def save(self, idle: dict[int, LoaderRecord]) -> JournalRecord:
         journal = self.journal
         return JournalRecord(
-            earlier_epochs=np.array(journal.epochs[:-1], dtype=np.int64),
+            epochs=np.array(journal.epochs, dtype=np.int64),
             counts=np.array(journal.counts, dtype=np.int64),
             entries=[entry.index for entry in journal.entries],
             slots=self.slots,
@@ -89,37 +88,3 @@ class Origin:
             is_truncated=self.is_truncated,
             idle=idle,
         )
-
-
-def caveat_of(origin: Origin, layers: Layers) -> str:
-    """Return why a replay may not lead to the same batches, or an empty string."""
-    journal = origin.journal
-    has_gaps = origin.turns is not None and origin.turns.has_gaps
-    is_untracked = layers.is_custom and not journal.counts and journal.requests > 1
-    if any(tracker.has_overlapping_passes for tracker in journal.trackers):
-        return "two iterators read the same DataLoader at a time. Give each its own DataLoader"
-    if not all(tracker.is_ordered for tracker in journal.trackers):
-        return "the order of the batches depends on timing. Create the DataLoader with in_order=True"
-    if any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators()[1]):
-        return (
-            "itertools.cycle keeps batches, whose random augmentation no snapshot holds. Repeat the loader "
-            "with `while True: yield from loader`"
-        )
-    if origin.is_truncated:
-        return (
-            "an iterator without state_dict() began too many epochs ago, or before the loaders were recreated"
-        )
-    if is_untracked and journal.is_one_shot:
-        return (
-            "the batches come from an iterator that was created before training and has no state_dict(). "
-            f"A resume reads it again, with at most {REREAD_MAX:,} batches of earlier epochs, and without "
-            "most of their random numbers. Read a DataLoader, and create its iterator on first use"
-        )
-    if is_untracked and layers.trackers:
-        return "the training thread does not read the DataLoader itself. Use its num_workers to read ahead"
-    if layers.is_custom and not journal.is_regular and (journal.has_spent_passes or has_gaps):
-        return (
-            "the code around the DataLoader drops, joins or buffers batches. Do that in the dataset or in "
-            "collate_fn"
-        )
-    return ""

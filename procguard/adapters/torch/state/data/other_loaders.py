@@ -21,7 +21,7 @@ from procguard.system.logs import once_per_console
 LOST_WORKERS = (
     "The RNG state of the workers of %s cannot be restored, so any random augmentation differs from a run "
     "without a restart. It can be for a plain DataLoader, unless that has persistent workers and the script "
-    "leaves a pass over it early"
+    "leaves an evaluation or a stream early"
 )
 
 _log = logging.getLogger(__name__)

@@ -11,8 +11,9 @@ from typing import Any
 from procguard.adapters.torch.state import findings
 from procguard.adapters.torch.state.attributes import Attributes, empty_record
 from procguard.adapters.torch.state.data import dispatch
+from procguard.adapters.torch.state.data.caveats import STATEFUL_WORKERS, caveat_of
 from procguard.adapters.torch.state.data.layers import Layers
-from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin, caveat_of
+from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
 from procguard.adapters.torch.state.data.records import (
     LoaderRecord,
@@ -155,7 +156,10 @@ class DataPosition:
         others = OtherLoadersRecord(loaders={}, reused=[])
         if self._others is not None:
             others = self._others.save(except_for=[*origin.journal.trackers, *self._earlier])
-        self.caveat = "" if stateful else caveat_of(origin, self.layers)
+        if stateful is None:
+            self.caveat = caveat_of(origin, self.layers)
+        elif _has_workers(loaders):
+            self.caveat = STATEFUL_WORKERS
         record = PositionRecord(
             batches=batches,
             rng=origin.rng,
@@ -221,9 +225,8 @@ class DataPosition:
         self._candidate = None
         self._has_new_layers = False
         self._finish_replay(replay, saved, compares=compares)
-        has_workers = any(getattr(each, "num_workers", 0) for each in loaders)
         has_read_again = self.layers.is_custom and saved["stateful"] is None
-        is_untracked = has_workers and saved["is_exact"] and not (records or has_read_again)
+        is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
         if is_untracked or any(each["workers"] and each["workers"]["are_lost"] for each in records):
             _log.warning(LOST_WORKERS, "the training loader")
         return iterator
@@ -278,6 +281,10 @@ def _report_other_order() -> None:
         "samples and omits others. Keep the data as it is, and seed whatever shuffles it"
     )
     findings.data_compared(False)
+
+
+def _has_workers(loaders: Sequence[Any]) -> bool:
+    return any(getattr(loader, "num_workers", 0) for loader in loaders)
 
 
 def _attributes_of(loader: Any) -> Attributes:

@@ -156,7 +156,7 @@ class Slot(TypedDict):
 class JournalRecord(TypedDict):
     """``Journal`` and ``Origin`` describe the fields."""
 
-    earlier_epochs: Any
+    epochs: Any
     counts: Any
     """These two are arrays, which a snapshot need not traverse."""
     entries: list[int]

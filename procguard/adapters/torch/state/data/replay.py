@@ -116,11 +116,14 @@ class Replay:
                 self._layers.fill(slot)
             if record["is_one_shot"]:
                 self._reopen_passes(restarted, len(restarted.counts) if done else restarted.carried)
-        epochs = [*map(int, record["earlier_epochs"]), 1 + saved["batches"] - saved.get("omitted", 0)]
+        epochs = list(map(int, record["epochs"]))
+        # The loop may also have requested a batch after the last one. An older record has only the batches.
+        epochs[-1] = max(epochs[-1], 1 + saved["batches"]) - saved.get("omitted", 0)
         # With placeholders, the time goes into one fetch, which shows its own progress.
         is_skipping = len(epochs) == 1 and any(current["skipped"] for current in _passes_in(saved))
         progress = ReplayProgress(0 if is_skipping else sum(epochs) - 1, origin.context.report_progress)
         iterator = self._repeat_requests(epochs, done, progress)
+        origin.journal.epochs[-1] += saved.get("omitted", 0)
         origin.journal.is_regular = record["is_regular"]
         for tracker in origin.journal.trackers:
             tracker.end_replay()

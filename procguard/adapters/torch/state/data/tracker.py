@@ -122,6 +122,10 @@ class LoaderTracker:
     def is_first_batch_kept(self) -> bool:
         return self._first_tensor() is not None
 
+    @property
+    def has_lost_workers(self) -> bool:
+        return self._workers.are_lost
+
     def carry_over(self) -> None:
         """Call at an origin that the current pass outlives."""
         self._reload = self._reload_record(self._yielded)
@@ -202,7 +206,7 @@ class LoaderTracker:
         resume, self.resume = self.resume, None
         self._replayed = replayed = None if resume is None else resume["current_pass"]
         workers = None if resume is None else resume["workers"]
-        self._workers.begin_pass(workers, self._yielded, is_stream=self.is_stream)
+        self._workers.begin_pass(workers, self._yielded, shares_stream=self.is_stream and self._readers > 1)
         if replayed is not None:
             self._restore(replayed["start"])
         self.first_batch.begin_pass(is_replayed=replayed is not None)

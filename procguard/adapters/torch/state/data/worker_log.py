@@ -23,13 +23,13 @@ class WorkerLog:
         """The state of each worker before the first batch that this pass has loaded."""
         self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
 
-    def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, is_stream: bool) -> None:
+    def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, shares_stream: bool) -> None:
         if saved is not None:
             self._first, self.are_lost = saved["states"], saved["are_lost"]
         else:
             self._first = self.states_before(yielded) if self.is_persistent else {}
-            # Timing decides how far the workers have read a stream whose pass was left early.
-            self.are_lost = is_stream and self.is_persistent and not self.is_idle
+            # Timing decides how far several workers have read a stream whose pass was left early.
+            self.are_lost = shares_stream and self.is_persistent and not self.is_idle
         self._recent, self.is_idle = {}, False
 
     def record_discarded(self, sent: WorkerState) -> None:

@@ -31,7 +31,7 @@ from procguard.snapshots.server.core import SnapshotServer
 from tests.adapters.torch.one_world.generated import sources
 
 FRONT_ENDS = ("checkpointer", "lightning", "transformers")
-SHARE_WITH_WORKERS = 0.15
+SHARE_WITH_WORKERS = 0.1
 """Forking them costs more than the rest of an example."""
 ALARMS = ("cannot be restored", "another order", "other contents", "unprotected", "has changed", ", but")
 BROKEN_UPSTREAM = "cannot be restored: SpikeDetection (loading its state raised"
@@ -115,6 +115,9 @@ def draw(front_end, seed):
         example["form"] = generator.choice(list(sources.FORMS))
     if generator.random() < SHARE_WITH_WORKERS:
         example["workers"] = generator.choice(sources.WORKERS)
+        if example.get("form") == "stream" and "persistent_workers" in example["workers"]:
+            # With several, two plain runs can differ if the loop leaves a pass early.
+            example["workers"] = example["workers"] | {"num_workers": 1}
     example["snapshot_every"] = generator.choice([1, 2, 3])
     shares = sorted(round(generator.uniform(0, 0.99), 2) for _ in range(generator.choice([1, 2])))
     example["faults"] = [(generator.choice(["crash", "stop"]), share) for share in shares]

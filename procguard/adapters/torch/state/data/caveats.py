@@ -1,0 +1,49 @@
+"""The reasons for which a replay may not lead to the same batches. A job reports them before it fails."""
+
+from __future__ import annotations
+
+import itertools
+
+from procguard.adapters.torch.state.data.layers import Layers
+from procguard.adapters.torch.state.data.origin import REREAD_MAX, Origin
+
+OVERLAP = "two iterators read the same DataLoader at a time. Give each its own DataLoader"
+UNORDERED = "the order of the batches depends on timing. Create the DataLoader with in_order=True"
+STREAM_LEFT_EARLY = (
+    "several persistent workers read a stream that the loop leaves early, so their RNG state is unknown. "
+    "Set persistent_workers=False"
+)
+STATEFUL_WORKERS = (
+    "the loader's own state lacks the RNG state of its workers. If they draw random numbers, use a plain "
+    "DataLoader"
+)
+CYCLE = (
+    "itertools.cycle keeps batches, whose random augmentation no snapshot holds. Repeat the loader with "
+    "`while True: yield from loader`"
+)
+TRUNCATED = "an iterator without state_dict() began too many epochs ago, or before the loaders were recreated"
+EARLY_ITERATOR = (
+    "the batches come from an iterator that was created before training and has no state_dict(). A resume "
+    f"reads it again, without most of its random numbers, and only for about {REREAD_MAX:,} batches of "
+    "earlier epochs. Read a DataLoader, and create its iterator on first use"
+)
+OTHER_THREAD = "the training thread does not read the DataLoader itself. Use its num_workers to read ahead"
+IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do that in the dataset"
+
+
+def caveat_of(origin: Origin, layers: Layers) -> str:
+    """Return the first reason that applies, or an empty string."""
+    journal = origin.journal
+    is_untracked = layers.is_custom and not journal.counts and journal.requests > 1
+    lacks_history = journal.has_spent_passes or (origin.turns is not None and origin.turns.has_gaps)
+    reasons = {
+        OVERLAP: any(tracker.has_overlapping_passes for tracker in journal.trackers),
+        UNORDERED: not all(tracker.is_ordered for tracker in journal.trackers),
+        STREAM_LEFT_EARLY: any(tracker.has_lost_workers for tracker in journal.trackers),
+        CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators()[1]),
+        TRUNCATED: origin.is_truncated,
+        EARLY_ITERATOR: is_untracked and journal.is_one_shot,
+        OTHER_THREAD: is_untracked and bool(layers.trackers),
+        IRREGULAR: layers.is_custom and not journal.is_regular and lacks_history,
+    }
+    return next((text for text, applies in reasons.items() if applies), "")

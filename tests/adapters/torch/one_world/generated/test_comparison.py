@@ -1,0 +1,88 @@
+"""A generated training that is interrupted once or twice matches the plain framework.
+
+``python -m tests.adapters.torch.one_world.generated`` runs more examples, and reduces a failing one.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib import import_module
+
+import pytest
+
+pytest.importorskip("torch")
+
+from tests.adapters.torch.one_world.generated import sources
+from tests.adapters.torch.one_world.generated.comparison import FRONT_ENDS, Rejected, compare, draw
+from tests.harness.seeds import seeds
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
+EXAMPLES = 50
+FAULTS = [("stop", 0.45), ("crash", 0.8)]
+PERSISTENT = {"num_workers": 2, "persistent_workers": True}
+PRUNING = {"pruning_fn": "l1_unstructured", "amount": 0.1, "parameter_names": ["weight"]}
+RARE_EXAMPLES = [
+    ("checkpointer", {"form": "prefetches kept iterator", "workers": {"num_workers": 2}}),
+    ("checkpointer", {"form": "keeps early iterator", "order": "distributed", "workers": {"num_workers": 1}}),
+    ("checkpointer", {"form": "prefetches", "workers": PERSISTENT}),
+    ("checkpointer", {"limit": 1, "workers": PERSISTENT}),
+    ("checkpointer", {"form": "stream", "limit": 1, "workers": PERSISTENT | {"num_workers": 1}}),
+    ("checkpointer", {"form": "cycle", "peeks": True}),
+    ("lightning", {"max_time": {"seconds": 11}}),
+    ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
+    ("lightning", {"form": "endless", "workers": PERSISTENT}),
+    ("lightning", {"form": "endless", "combined": "min_size"}),
+    (
+        "lightning",
+        {
+            "form": "endless",
+            "passes_loader": True,
+            "limit_train_batches": 4,
+            "reload_dataloaders_every_n_epochs": 1,
+        },
+    ),
+    (
+        "transformers",
+        {"form": "counts epochs", "gradient_accumulation_steps": 3, "faults": [("crash", 0.59)]},
+    ),
+    ("transformers", {"form": "stream", "logging_strategy": "epoch", "faults": [("stop", 0.35)]}),
+]
+"""These have resumed wrongly, and a few dozen random examples would not include them."""
+
+
+def front_end_named(name):
+    if name != "checkpointer":
+        pytest.importorskip(name)
+    return import_module(f"tests.adapters.torch.one_world.generated.with_{name}")
+
+
+@pytest.mark.parametrize("name", FRONT_ENDS)
+def test_generated_trainings_resume_exactly(name):
+    front_end, compared = front_end_named(name), 0
+    for seed in seeds(EXAMPLES):
+        example = draw(front_end, seed)
+        print(f"Seed {seed}: {example}")
+        with suppress(Rejected):
+            compare(front_end, example)
+            compared += 1
+    assert compared > EXAMPLES / 2
+
+
+@pytest.mark.parametrize("form", sources.FORMS)
+@pytest.mark.parametrize("name", FRONT_ENDS)
+def test_each_form_of_loader_resumes_exactly(name, form):
+    compare(front_end_named(name), {"form": form, "snapshot_every": 2, "faults": FAULTS})
+
+
+@pytest.mark.parametrize(("name", "example"), RARE_EXAMPLES)
+def test_a_rare_combination_resumes_exactly(name, example):
+    compare(front_end_named(name), {"faults": FAULTS} | example)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["lightning", "transformers"])
+def test_each_argument_and_stock_callback_is_drawn_or_has_a_reason_not_to_be(name):
+    """A framework's new release fails this test, which must not block unrelated commits."""
+    front_end = front_end_named(name)
+    left_out = {name for names in front_end.LEFT_OUT.values() for name in names.split()}
+    assert not front_end.known_names() - left_out - front_end.CHOICES.keys()

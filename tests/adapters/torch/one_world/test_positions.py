@@ -1,0 +1,116 @@
+"""What a resume of an unusual loader costs, and that a job says in advance if it may not be exact."""
+
+from __future__ import annotations
+
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+from torch.utils.data import DataLoader
+
+from procguard import Checkpointer
+from procguard.adapters.torch.state.data import caveats, position, turns
+from tests.adapters.torch.one_world.generated.sources import (
+    KeepsIterator,
+    Samples,
+    Sliced,
+    Stream,
+    Wrapper,
+    endless,
+)
+from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("server"), pytest.mark.filterwarnings("ignore")]
+
+
+def train(directory, loader, epochs=2, crash_at=None, every=1):
+    seen = []
+    state = {"unused": {}}
+    with suppress(Crash), Checkpointer(directory, state=state, loader=loader, snapshot_every=every) as saver:
+        for _ in saver.epochs(epochs):
+            for batch in itertools.islice(loader, 5 - saver.first_batch):
+                if saver.step == crash_at:
+                    raise Crash
+                seen.append(repr(batch))
+                saver.end_step()
+    return seen
+
+
+class Counted(torch.utils.data.Dataset):
+    loads = 0
+
+    def __len__(self):
+        return 5
+
+    def __getitem__(self, index):
+        Counted.loads += 1
+        return index
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: KeepsIterator(Counted(), shuffle=True),
+        lambda: Sliced(endless(DataLoader(Counted(), shuffle=True))),
+    ],
+)
+def test_a_late_resume_loads_no_earlier_epoch_and_needs_only_recent_turns(
+    tmp_path, create, monkeypatch, caplog
+):
+    monkeypatch.setattr(turns, "TURNS_MAX", 8)
+    torch.manual_seed(0)
+    plain = create()
+    expected = [repr(batch) for _ in range(40) for batch in plain]
+    torch.manual_seed(0)
+    train(tmp_path, create(), 40, crash_at=190, every=47)
+    Counted.loads = 0
+    rest = train(tmp_path, create(), 40)
+    assert 10 <= len(rest) <= 12
+    assert rest == expected[-len(rest) :]
+    assert Counted.loads <= len(rest) + 4
+    assert ", but" not in caplog.text
+
+
+class ZipsItself(Wrapper):
+    def __iter__(self):
+        return zip(self.loaders[0], self.loaders[0], strict=True)
+
+
+class ReadsInThread(Wrapper):
+    def __iter__(self):
+        with ThreadPoolExecutor() as pool:
+            return iter(pool.submit(list, self.loaders[0]).result())
+
+
+AT_FIRST_SNAPSHOT = {
+    "OVERLAP": lambda: ZipsItself(DataLoader(range(4))),
+    "UNORDERED": lambda: DataLoader(range(4), num_workers=2, in_order=False),
+    "CYCLE": lambda: Sliced(itertools.cycle(DataLoader(range(4)))),
+    "EARLY_ITERATOR": lambda: KeepsIterator(range(4)).start(),
+    "OTHER_THREAD": lambda: ReadsInThread(DataLoader(range(4))),
+}
+LATER = {
+    "IRREGULAR": lambda: Sliced(batch for batch in endless(DataLoader(range(4))) if batch != 2),
+    "STREAM_LEFT_EARLY": lambda: DataLoader(Stream(Samples(20)), num_workers=2, persistent_workers=True),
+}
+
+
+@pytest.mark.parametrize("reason", AT_FIRST_SNAPSHOT | LATER)
+def test_a_job_warns_once_if_its_resume_may_not_be_exact(tmp_path, reason, caplog):
+    train(tmp_path, (AT_FIRST_SNAPSHOT | LATER)[reason]())
+    assert caplog.text.count(getattr(caveats, reason)) == 1
+    assert ("The job is protected" in caplog.text) == (reason in LATER)
+
+
+def test_an_iterator_that_cannot_be_moved_is_not_read_again_without_limit(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(position, "REREAD_MAX", 10)
+    train(tmp_path, KeepsIterator(Counted()).start(), 8, crash_at=37)
+    Counted.loads = 0
+    train(tmp_path, KeepsIterator(Counted()).start(), 8)
+    assert Counted.loads == 5
+    assert caveats.TRUNCATED in caplog.text
