@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
+from time import monotonic, perf_counter
 from typing import Any
 
 from procguard.adapters.patching import replaced
@@ -37,12 +37,12 @@ def clocks(trainer: Any) -> Registered:
 
         registered.add(name, load, save)
 
-    add("validation", vars(trainer), "_last_val_time", time.monotonic)
+    add("validation", vars(trainer), "_last_val_time", monotonic)
     for name, callback in named_by_class(trainer.callbacks).items():
         if getattr(callback, "_train_time_interval", None):
-            add(name, vars(callback), "_last_time_checked", time.monotonic)
+            add(name, vars(callback), "_last_time_checked", monotonic)
         if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
-            add(name, getattr(callback, "_t0s", {}), trainer.state.stage, time.perf_counter)
+            add(name, getattr(callback, "_t0s", {}), trainer.state.stage, perf_counter)
     return registered
 
 

@@ -102,7 +102,6 @@ CLOCK_READERS = (
     "lightning.pytorch.loops.fit_loop",
     "lightning.pytorch.loops.evaluation_loop",
     "lightning.pytorch.loops.training_epoch_loop",
-    "procguard.adapters.torch.one_world.lightning_state",
 )
 
 
@@ -202,6 +201,9 @@ def train(example, attempt):
         for name in CLOCK_READERS:
             stack.enter_context(patch(f"{name}.time", clock, create=True))
         if attempt.options:
+            stack.enter_context(
+                patch.multiple("procguard.adapters.torch.one_world.lightning_state", **vars(clock))
+            )
             stack.enter_context(auto_prepared(attempt.directory / "run", **attempt.options))
         module = module_of(example, attempt.record)
         arguments = arguments_of(example) | observers(attempt.record)
