@@ -20,7 +20,14 @@ from procguard.adapters.torch.one_world.lightning_directories import ModelDirect
 from procguard.adapters.torch.one_world.lightning_hooks import CheckpointHooks
 from procguard.adapters.torch.one_world.lightning_ranks import arguments_for_all_ranks
 from procguard.adapters.torch.one_world.lightning_settings import LightningSettings
-from procguard.adapters.torch.one_world.lightning_state import EpochSums, clocks, log_steps
+from procguard.adapters.torch.one_world.lightning_state import (
+    Creation,
+    EpochSums,
+    clocks,
+    create_loaders_again,
+    creation_now,
+    log_steps,
+)
 from procguard.adapters.torch.one_world.lightning_versions import FETCHER_HOOKS, HOOKS, require_hooks
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
 from procguard.adapters.torch.one_world.trainer_session import (
@@ -34,9 +41,6 @@ from procguard.adapters.torch.state.data.records import PositionRecord
 from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
-from procguard.adapters.torch.state.objects import assign, members_of
-from procguard.adapters.torch.state.rng import generator_state, restore_generators
-from procguard.adapters.torch.state.side_effects import AttributeBackup
 from procguard.client.progress import report_progress
 from procguard.snapshots.state_keys import LOOP_PART
 from procguard.system.logs import once_per_console
@@ -87,6 +91,8 @@ def use_all_ranks(trainer: Any) -> None:
 class _LaterFields(TypedDict, total=False):
     """The checkpoints of earlier releases lack these."""
 
+    validation_created: Creation | None
+    """None if the validation loaders are those from before training, which a restart creates too."""
     log_calls: dict[str, dict[str, Any]]
     keeps_iterator: bool
     """Whether the latest reload has returned the same loaders, with a generator that continues."""
@@ -123,8 +129,8 @@ class _Loop:
         self._trainer, self._training, self._patches = trainer, training, patches
         self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._position = DataPosition(report_progress)
-        self._loaders_created: tuple[int, Any] = 0, None
-        self._numbers_before_loaders: list[dict[str, Any]] = []
+        self._creation = Creation(epoch=0, rng=None, numbers=[])
+        self._validation_creation: Creation | None = None
         self._keeps_iterator = False
         self._skipped = self._total_batches = 0
         self._sums = EpochSums(trainer)
@@ -156,11 +162,7 @@ class _Loop:
         if self._fit._combined_loader is not None and not self._fit._should_reload_train_dl:
             original()
             return
-        self._loaders_created = self._trainer.current_epoch, generator_state()
-        self._numbers_before_loaders = [
-            {key: each for key, each in members_of(owner).items() if type(each) in (int, float)}
-            for owner in self._loader_owners
-        ]
+        self._creation = creation_now(self._trainer)
         with ExitStack() as stack:
             stack.enter_context(self._position.creating_loaders())
             wrap(stack, self._fit, "_load_combined_loader_states", partial(self._before_first_iter, stack))
@@ -178,11 +180,11 @@ class _Loop:
     def caveat(self) -> str:
         return self._position.caveat
 
-    @property
-    def _loader_owners(self) -> list[Any]:
-        return [
-            each for each in (self._trainer.lightning_module, self._trainer.datamodule) if each is not None
-        ]
+    def _setup_validation_data(self, original: Method) -> None:
+        validation = self._epochs.val_loop
+        if validation._combined_loader is None or validation._should_reload_val_dl:
+            self._validation_creation = creation_now(self._trainer)
+        original()
 
     @property
     def _loaders(self) -> list[Any]:
@@ -192,6 +194,7 @@ class _Loop:
         original()
         trainer = self._trainer
         require_hooks(trainer, FETCHER_HOOKS)
+        wrap(self._patches, self._epochs.val_loop, "setup_data", self._setup_validation_data)
         excluded = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
         # LightningCLI's callback holds its parser, which has no training state.
         members = [member for each in trainer.callbacks for member in vars(each).values()]
@@ -260,8 +263,9 @@ class _Loop:
         return {
             "progress": self._fit.state_dict() | {"state_dict": {}},
             "should_stop": bool(trainer.should_stop),
-            "loaders_created": self._loaders_created,
-            "numbers_before_loaders": self._numbers_before_loaders,
+            "loaders_created": (self._creation["epoch"], self._creation["rng"]),
+            "numbers_before_loaders": self._creation["numbers"],
+            "validation_created": self._validation_creation,
             "keeps_iterator": self._keeps_iterator,
             "skipped": self._skipped,
             "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
@@ -287,31 +291,28 @@ class _Loop:
         return []
 
     def _begin_epoch(self, original: Method) -> None:
-        reloads = self._trainer.reload_dataloaders_every_n_epochs
-        if self._session.is_resuming and reloads and self._saved["loaders_created"][0]:
-            self._create_loaders_as_in(*self._saved["loaders_created"])
+        if self._session.is_resuming:
+            self._restore_loaders()
         if self._session.is_resuming and self._saved["position"] is None:
             with self._session.returning():  # a finished training continues with its next epoch
                 pass
         with self._session.repeating_hooks():
             original()
 
-    def _create_loaders_as_in(self, epoch: int, rng_state: dict[str, Any]) -> None:
-        if self._saved.get("keeps_iterator"):  # another setup would take a batch from it
+    def _restore_loaders(self) -> None:
+        trainer, saved = self._trainer, self._saved
+        epoch, rng_state = saved["loaders_created"]
+        creation = Creation(epoch=epoch, rng=rng_state, numbers=saved["numbers_before_loaders"])
+        if saved.get("keeps_iterator"):  # another setup would take a batch from it
             self._keeps_iterator = True
-            self._loaders_created = epoch, rng_state
+            self._creation = creation
             self._fit._last_train_dl_reload_epoch = epoch
-            return
-        progress = self._fit.epoch_progress.current
-        now, progress.processed, self._fit._combined_loader = progress.processed, epoch, None
-        restore_generators(rng_state, 0)
-        backup = AttributeBackup(self._loader_owners)
-        for owner, numbers in zip(self._loader_owners, self._saved["numbers_before_loaders"], strict=False):
-            for key, value in numbers.items():
-                assign(owner, key, value)
-        self._fit.setup_data()
-        backup.restore(only_scalars=True)
-        progress.processed = now
+        elif trainer.reload_dataloaders_every_n_epochs and epoch:
+            create_loaders_again(trainer, self._fit, creation)
+        if validation := saved.get("validation_created"):
+            trainer.validating = True
+            create_loaders_again(trainer, self._epochs.val_loop, validation)
+            trainer.training = True
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:
         is_restarting = self._epochs.restarting or getattr(self._fit, "is_resuming", False)

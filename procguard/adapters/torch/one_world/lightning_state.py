@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic, perf_counter
-from typing import Any
+from typing import Any, TypedDict
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.lightning_hooks import package_of
 from procguard.adapters.torch.one_world.trainer_session import named_by_class
 from procguard.adapters.torch.state.declared import Registered
+from procguard.adapters.torch.state.objects import assign, members_of
+from procguard.adapters.torch.state.rng import generator_state, restore_generators
+from procguard.adapters.torch.state.side_effects import AttributeBackup
 
 
 def log_steps(validation: Any) -> Registered:
@@ -44,6 +47,41 @@ def clocks(trainer: Any) -> Registered:
         if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
             add(name, getattr(callback, "_t0s", {}), trainer.state.stage, perf_counter)
     return registered
+
+
+class Creation(TypedDict):
+    """What ``train_dataloader`` or ``val_dataloader`` has seen in its latest call."""
+
+    epoch: int
+    rng: Any
+    numbers: list[dict[str, Any]]
+    """Those of the module and the data module, which may count the calls."""
+
+
+def creation_now(trainer: Any) -> Creation:
+    numbers = [
+        {key: value for key, value in members_of(owner).items() if type(value) in (int, float)}
+        for owner in _loader_owners(trainer)
+    ]
+    return Creation(epoch=trainer.current_epoch, rng=generator_state(), numbers=numbers)
+
+
+def create_loaders_again(trainer: Any, loop: Any, creation: Creation) -> None:
+    """Give the fit or validation loop the loaders that it had. The caller restores the RNG state."""
+    owners = _loader_owners(trainer)
+    backup = AttributeBackup(owners)
+    for owner, numbers in zip(owners, creation["numbers"], strict=False):
+        for key, value in numbers.items():
+            assign(owner, key, value)
+    restore_generators(creation["rng"], 0)
+    loop._combined_loader = None
+    with replaced(vars(trainer.fit_loop.epoch_progress.current), {"processed": creation["epoch"]}):
+        loop.setup_data()
+    backup.restore(only_scalars=True)
+
+
+def _loader_owners(trainer: Any) -> list[Any]:
+    return [owner for owner in (trainer.lightning_module, trainer.datamodule) if owner is not None]
 
 
 class EpochSums:

@@ -36,6 +36,9 @@ HOOKS = (
     "fit_loop.epoch_loop.batch_progress.total.ready",
     "fit_loop.epoch_loop._results.update_metrics",
     "fit_loop.epoch_loop.val_loop._evaluation_step",
+    "fit_loop.epoch_loop.val_loop.setup_data",
+    "fit_loop.epoch_loop.val_loop._combined_loader",
+    "fit_loop.epoch_loop.val_loop._should_reload_val_dl",
 )
 FETCHER_HOOKS = (
     "fit_loop._combined_loader.flattened",

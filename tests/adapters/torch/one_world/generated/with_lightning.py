@@ -14,7 +14,7 @@ import lightning.pytorch as pl
 import torch
 from lightning.pytorch.utilities import CombinedLoader
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 from tests.adapters.torch.one_world.generated import sources
 from tests.adapters.torch.one_world.generated.comparison import Network, checksum
@@ -55,6 +55,7 @@ CALLBACKS = {
     "LearningRateMonitor": [{}, {"logging_interval": "step", "log_momentum": True}],
     "ModelCheckpoint": [
         {"monitor": "loss_step", "save_top_k": 2, "every_n_train_steps": 3},
+        {"monitor": "score", "every_n_train_steps": 2, "save_on_train_epoch_end": False},
         {"every_n_epochs": 2, "save_last": True},
         {"train_time_interval": timedelta(seconds=4)},
     ],
@@ -162,7 +163,8 @@ def module_of(example, record):
             return loader_of(example)
 
         def val_dataloader(self):
-            return DataLoader(sources.Samples(3), 2)
+            rows = torch.randperm(9)[:3].tolist()
+            return DataLoader(Subset(sources.Samples(9), rows), 2)
 
         def configure_optimizers(self):
             return optimization_of(self, example)
