@@ -75,7 +75,8 @@ def create_loaders_again(trainer: Any, loop: Any, creation: Creation) -> None:
             assign(owner, key, value)
     restore_generators(creation["rng"], 0)
     loop._combined_loader = None
-    with replaced(vars(trainer.fit_loop.epoch_progress.current), {"processed": creation["epoch"]}):
+    epoch = {"processed": creation["epoch"], "completed": creation["epoch"]}
+    with replaced(vars(trainer.fit_loop.epoch_progress.current), epoch):
         loop.setup_data()
     backup.restore(only_scalars=True)
 

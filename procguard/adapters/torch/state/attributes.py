@@ -340,6 +340,11 @@ class Attributes:
                 is_input = _raises(declaration.save)
                 objects.assign(owner, key, own_numbers[key] if is_input else restored)
 
+    def has_other_declared_state(self, record: AttributesRecord) -> bool:
+        return any(
+            self._declares_other(self._owner_at(path), saved) for path, saved in record["declared"].items()
+        )
+
     def has_other_iterated_state(self, record: AttributesRecord) -> bool:
         """Return whether a stream or sampler declares another state than it has in ``record``."""
         owners = ((self._owner_at(path), saved) for path, saved in record["declared"].items())

@@ -17,6 +17,7 @@ from procguard import Checkpointer
 from procguard.adapters.torch.state.data import caveats, position, turns
 from tests.adapters.torch.one_world.generated.sources import (
     KeepsIterator,
+    Mixing,
     Samples,
     Sliced,
     Stream,
@@ -90,6 +91,7 @@ class ReadsInThread(Wrapper):
 AT_FIRST_SNAPSHOT = {
     "OVERLAP": lambda: ZipsItself(DataLoader(range(4))),
     "UNORDERED": lambda: DataLoader(range(4), num_workers=2, in_order=False),
+    "WORKER_LIST": lambda: DataLoader(Mixing(4), num_workers=1),
     "CYCLE": lambda: Sliced(itertools.cycle(DataLoader(range(4)))),
     "EARLY_ITERATOR": lambda: KeepsIterator(range(4)).start(),
     "OTHER_THREAD": lambda: ReadsInThread(DataLoader(range(4))),

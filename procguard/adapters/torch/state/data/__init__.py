@@ -5,6 +5,7 @@
 - ``replay``: repeats them. ``caveats``: why that may not be exact.
 - ``other_loaders``: the persistent workers of the rest.
 - ``tracker``: follows one ``DataLoader``. ``workers``: its counterpart in the loader's worker processes.
+  ``worker_changes``: what a dataset changes there.
 - ``streams``: reads an ``IterableDataset`` and returns it to a batch, with ``stream_members`` and
   ``stream_variables``. ``stream_log``: its counterpart in the main process.
 - ``dispatch``: streams that rank 0 reads for all ranks.

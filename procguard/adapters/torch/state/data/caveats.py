@@ -17,6 +17,10 @@ STATEFUL_WORKERS = (
     "the loader's own state lacks the RNG state of its workers. If they draw random numbers, use a plain "
     "DataLoader"
 )
+WORKER_LIST = (
+    "the dataset changes one of its lists in the loader's workers. If later samples depend on that list, "
+    "give the dataset state_dict() and load_state_dict()"
+)
 CYCLE = (
     "itertools.cycle keeps batches, whose random augmentation no snapshot holds. Repeat the loader with "
     "`while True: yield from loader`"
@@ -40,6 +44,7 @@ def caveat_of(origin: Origin, layers: Layers) -> str:
         OVERLAP: any(tracker.has_overlapping_passes for tracker in journal.trackers),
         UNORDERED: not all(tracker.is_ordered for tracker in journal.trackers),
         STREAM_LEFT_EARLY: any(tracker.has_lost_workers for tracker in journal.trackers),
+        WORKER_LIST: any(tracker.has_unsaved_list for tracker in journal.trackers),
         CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators()[1]),
         TRUNCATED: origin.is_truncated,
         EARLY_ITERATOR: is_untracked and journal.is_one_shot,

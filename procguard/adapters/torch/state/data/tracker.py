@@ -80,7 +80,8 @@ class LoaderTracker:
         self.spent: int | None = None
         self.placeholder: Any = {}
         self._stand_in: Any = None
-        self.needs_stand_in = self.keeps_iterator = self.has_overlapping_passes = False
+        self.needs_stand_in = self.keeps_iterator = False
+        self.has_overlapping_passes = self.has_unsaved_list = False
         self._first_tensor: Callable[[], Any] = lambda: None
         self.samplers = {
             path: node.get for path, node in self.attributes.graph.nodes.items() if not node.is_data
@@ -303,6 +304,7 @@ class LoaderTracker:
             self._first_tensor = watch_batch(batch)
         if sent is not None:
             self._workers.record(self._yielded, sent)
+            self.has_unsaved_list |= sent.has_unsaved_list
         if self.is_stream:
             self._stream.record(0 if sent is None else sent.worker, bookmark)
             self.check[1] = sample_checksum(internals.tree_leaves(getattr(batch, "data", batch))[:4])

@@ -7,13 +7,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.attributes import Attributes
 from procguard.adapters.torch.state.data.records import Bookmark, RandomState
 from procguard.adapters.torch.state.data.streams import Seek, StreamReader
+from procguard.adapters.torch.state.data.worker_changes import WorkerChanges
 from procguard.adapters.torch.state.graph import Node
 from procguard.adapters.torch.state.values import SCALARS
 
@@ -23,6 +24,7 @@ class WorkerState:
     worker: int
     state: RandomState
     bookmark: Bookmark | None = None
+    has_unsaved_list: bool = False
 
 
 def loader_attributes(dataset: Any, collate: Any, sampling: Any = None) -> Attributes:
@@ -46,6 +48,7 @@ class Worker:
         self, loader: DataLoader[Any], states: dict[int, RandomState], *, seeks: bool = False
     ) -> None:
         self._is_seekable, self._seeks = loaders.is_seekable(loader), seeks
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._initialize, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
 
     def initialize(self, worker: int) -> None:
@@ -53,8 +56,11 @@ class Worker:
             self._initialize(worker)
         self._attributes = loader_attributes(getattr(get_worker_info(), "dataset", None), self._collate)
         self._worker, self._rng = worker, rng.FrequentReader()
+        self._changes = None if self._is_stream else WorkerChanges(self._attributes)
         if state := self._states.get(worker):
-            self._attributes.apply(_converted(state["attributes"]))
+            self._attributes.apply(
+                _converted(state["attributes"]) | {"declared": state["attributes"]["declared"]}
+            )
             rng.restore_generators(_converted(state["rng"]), 0)
         if self._is_seekable:
             loaders.replace_fetchers(self.collate, self._begin_stream)
@@ -80,7 +86,11 @@ class Worker:
         return batch, self._state(self._reader.new_bookmark)
 
     def _state(self, bookmark: Bookmark | None = None) -> WorkerState:
-        return WorkerState(self._worker, _converted(self._random(), to_arrays=True), bookmark)
+        sent = WorkerState(self._worker, _converted(self._random(), to_arrays=True), bookmark)
+        if self._changes is not None:
+            sent.state["attributes"]["declared"] = self._changes.after_batch()
+            sent.has_unsaved_list = self._changes.has_unsaved_list
+        return sent
 
     def _random(self) -> RandomState:
         on_host = {key: each for key, each in self._rng.read().items() if key not in rng.DEVICE_KEYS}

@@ -27,6 +27,27 @@ class Samples(data.Dataset):
         return {"x": row, "labels": index % 2, "input_ids": torch.tensor([index % 5])}
 
 
+class Mixing(Samples):
+    """Mixes each sample with a recent one, as a mosaic augmentation does."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.recent = []
+
+    def __getitem__(self, index):
+        self.recent = [*self.recent[-3:], index]
+        sample = super().__getitem__(index)
+        return sample | {"x": sample["x"] + self.rows[self.recent[0]]}
+
+
+class DeclaredMixing(Mixing):
+    def state_dict(self):
+        return {"recent": self.recent}
+
+    def load_state_dict(self, state):
+        self.recent = state["recent"]
+
+
 class Stream(data.IterableDataset):
     def __init__(self, samples):
         self.samples = samples
@@ -202,6 +223,7 @@ class Sliced:
 FORMS = {
     "plain": lambda create: create(),
     "stream": lambda create: create(is_stream=True),
+    "mixes": lambda create: create(samples=DeclaredMixing),
     "chained": lambda create: Chained(create(), create(5)),
     "zipped": lambda create: Zipped(create(), create(7)),
     "zips endless": lambda create: ZipsEndless(create(), create(4)),
@@ -250,8 +272,8 @@ def sampling(order, dataset):
 
 
 def source_of(example):
-    def create(length=None, kind=DataLoader, is_stream=False, is_noisy=True):
-        dataset = Samples(length or example.get("samples", 10), is_noisy and example.get("is_noisy", True))
+    def create(length=None, kind=DataLoader, is_stream=False, is_noisy=True, samples=Samples):
+        dataset = samples(length or example.get("samples", 10), is_noisy and example.get("is_noisy", True))
         workers = example.get("workers", {})
         if is_stream:
             return kind(Stream(dataset), 2, **workers)

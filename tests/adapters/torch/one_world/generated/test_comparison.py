@@ -29,6 +29,11 @@ RARE_EXAMPLES = [
     ("checkpointer", {"form": "stream", "limit": 1, "workers": PERSISTENT | {"num_workers": 1}}),
     ("checkpointer", {"form": "cycle", "peeks": True}),
     ("lightning", {"check_val_every_n_epoch": 2, "max_epochs": 4, "samples": 7}),
+    (
+        "lightning",
+        {"reload_dataloaders_every_n_epochs": 2, "max_epochs": 6, "samples": 2, "faults": [("crash", 0.6)]},
+    ),
+    ("checkpointer", {"form": "mixes", "workers": {"num_workers": 2}}),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),

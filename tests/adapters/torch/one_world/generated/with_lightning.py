@@ -22,7 +22,7 @@ from tests.harness.auto_prepare import auto_prepared
 
 ARGUMENTS = {
     "precision": ["64-true", "bf16-mixed", "bf16-true"],
-    "max_epochs": [1, 2, 4],
+    "max_epochs": [1, 2, 6],
     "min_epochs": [2],
     "max_steps": [5, 8, 11],
     "min_steps": [7],
