@@ -1,6 +1,7 @@
 """Runs the release check: every test that CI leaves out, other environments, the fuzzers and nemesis.
 
-Each part takes under 30 minutes on two cores. Only the fuzzers and nemesis draw new seeds.
+Each part takes under 30 minutes on two cores. Only the generated trainings, the fuzzers and nemesis draw new
+seeds.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ TEST_PATHS = {
     "rest": ["tests"],
 }
 """A test belongs to the first part that contains its file, so the last part leaves none out."""
-PARTS = (*TEST_PATHS, "cuda", "environments", "fuzz", "nemesis")
+PARTS = (*TEST_PATHS, "cuda", "environments", "generated", "fuzz", "nemesis")
 NEMESIS_MODES = ([], ["--checkpoints"], ["--nodes"], ["--bucket"], ["--overlap"], ["--one-world"])
 NEMESIS_SEEDS = range(1, 10_000)
 PYTHON = (sys.executable, "-m")
@@ -54,6 +55,15 @@ def commands(part, seed, workers):
     elif part == "environments":
         yield "env", "CI=true", *PYTHON, "tests.environments"
         yield *PYTHON, "tests.environments.transformers_versions"
+    elif part == "generated":
+        for front_end in ("checkpointer", "lightning", "transformers"):
+            yield (
+                *PYTHON,
+                "tests.adapters.torch.one_world.generated",
+                front_end,
+                f"--seed={seed}",
+                "--examples=1000",
+            )
     elif part == "fuzz":
         yield *PYTHON, "fuzz.codec", f"--seed={seed}"
         yield *PYTHON, "fuzz.live", f"--seed={seed}"

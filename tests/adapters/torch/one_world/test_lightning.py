@@ -19,23 +19,12 @@ def server():
         yield server
 
 
-@pytest.mark.subset(
-    "old-package",
-    "gan",
-    "swa",
-    "fsdp2",
-    "workers persistent",
-    "reload",
-    "sampler",
-    "stream",
-    "stateful",
-    "combined",
-)
+@pytest.mark.subset("old-package", "gan", "swa", "fsdp2", "workers persistent", "stateful")
 @pytest.mark.parametrize(
     "features",
     [
-        *("old-package", "gan", "swa", "fsdp1", "fsdp2", "workers", "workers persistent", "reload"),
-        *("sampler", "sampler workers", "stream", "stateful", "combined", "edits"),
+        *("old-package", "gan", "swa", "fsdp1", "fsdp2", "workers", "workers persistent"),
+        *("sampler", "sampler workers", "stream", "stateful", "edits"),
     ],
 )
 def test_faults_change_nothing(features, job, server):

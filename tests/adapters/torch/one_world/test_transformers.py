@@ -18,7 +18,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset("edits workers persistent", "stream", "best native", "twice", "epochs")
+@pytest.mark.subset("edits workers persistent", "stream", "best native", "twice")
 @pytest.mark.parametrize(
     "features",
     [
