@@ -335,7 +335,8 @@ class Loop:
     def _iterate(self) -> Iterator[Any]:
         if self._position.layers.is_custom and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)  # the replay has undone the Trainer's call
-        return iter(self._loader)
+        iterator: Iterator[Any] = iter(self._loader)
+        return iterator
 
     def _return_to_position(self) -> None:
         trainer = self._trainer

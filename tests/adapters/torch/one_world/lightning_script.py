@@ -28,7 +28,7 @@ class Model(lightning.LightningModule):
 
     def loss(self, batch):
         common.inject(self.trainer.fit_loop.epoch_loop.total_batch_idx + 1)
-        return self.network(**batch)["loss"]
+        return sum(self.network(**each)["loss"] for each in (batch if isinstance(batch, list) else [batch]))
 
     def training_step(self, batch):
         loss = self.loss(batch)
@@ -59,7 +59,11 @@ class Model(lightning.LightningModule):
             from torchdata.stateful_dataloader import StatefulDataLoader
 
             return StatefulDataLoader(common.Augmented(), batch_size=2)
-        return DataLoader(common.Augmented(log="loaded"), 2, shuffle=True, **workers)
+        length = common.SAMPLES + 4 * self.current_epoch
+        loader = DataLoader(common.Augmented(length, "loaded"), 2, shuffle=True, **workers)
+        return (
+            [loader, DataLoader(common.Augmented(12), 2, shuffle=True)] if "combined" in features else loader
+        )
 
     def val_dataloader(self):
         if "persistent" in features:
@@ -129,6 +133,7 @@ trainer = lightning.Trainer(
     max_epochs=int(os.environ.get("EPOCHS", "3")),
     accumulate_grad_batches=1 if "gan" in features else 2,
     val_check_interval=4,
+    reload_dataloaders_every_n_epochs=2 * ("reload" in features),
     use_distributed_sampler="sampler" not in features,
     callbacks=callbacks,
     enable_checkpointing=bool(callbacks),

@@ -24,7 +24,7 @@ def server():
     "features",
     [
         *("old-package", "gan", "swa", "fsdp1", "fsdp2", "workers", "workers persistent"),
-        *("sampler", "sampler workers", "stream", "stateful", "edits"),
+        *("sampler", "sampler workers", "stream", "stateful", "edits", "reload", "combined"),
     ],
 )
 def test_faults_change_nothing(features, job, server):

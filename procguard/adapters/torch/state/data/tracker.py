@@ -288,7 +288,7 @@ class LoaderTracker:
 
     def take_placeholder(self, iterator: Any) -> bool:
         """Return whether the next batch was trained before the resume, and need not be loaded."""
-        if iterator is not self.iterator():
+        if iterator is not self.iterator() and current_listener():
             self.has_overlapping_passes = True
         if not self._placeholders:
             return False
