@@ -28,8 +28,9 @@ def test_pytest_collects_each_file_in_exactly_one_part(job):
     assert sorted(collected) == sorted(files)
 
 
-def test_only_the_fuzzers_and_nemesis_depend_on_the_seed():
+def test_only_the_generated_trainings_the_fuzzers_and_nemesis_depend_on_the_seed():
     assert [part for part in PARTS if [*commands(part, 1, 2)] != [*commands(part, 2, 2)]] == [
+        "generated",
         "fuzz",
         "nemesis",
     ]

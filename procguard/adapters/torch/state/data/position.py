@@ -119,6 +119,8 @@ class DataPosition:
 
     def _move_to(self, origin: Origin) -> None:
         self._earlier = self._origin.journal.trackers or self._earlier
+        if self._has_new_layers:  # a new loader must not get the state of the one that it replaces
+            self._earlier = [tracker for tracker in self._earlier if tracker in self.layers.trackers.values()]
         self._origin = origin
 
     def fetching(self) -> AbstractContextManager[None]:

@@ -34,6 +34,15 @@ RARE_EXAMPLES = [
         {"reload_dataloaders_every_n_epochs": 2, "max_epochs": 6, "samples": 2, "faults": [("crash", 0.6)]},
     ),
     ("checkpointer", {"form": "mixes", "workers": {"num_workers": 2}}),
+    (
+        "lightning",
+        {
+            "form": "prefetches",
+            "reload_dataloaders_every_n_epochs": 1,
+            "max_steps": 11,
+            "faults": [("crash", 0.98)],
+        },
+    ),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),
