@@ -25,6 +25,10 @@ def is_iterator(value: Any) -> bool:
     return isinstance(value, dataloader._BaseDataLoaderIter)
 
 
+def keeps_iterator(loader: DataLoader[Any]) -> bool:
+    return any(is_iterator(value) for key, value in vars(loader).items() if key != WORKERS_KEY)
+
+
 def twin_of(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a plain loader with the same arguments, which keeps no iterator and so no workers alive."""
     twin: DataLoader[Any] = object.__new__(DataLoader)

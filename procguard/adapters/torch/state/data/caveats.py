@@ -38,7 +38,7 @@ IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do 
 def caveat_of(origin: Origin, layers: Layers) -> str:
     """Return the first reason that applies, or an empty string."""
     journal = origin.journal
-    is_untracked = layers.is_custom and not journal.counts and journal.requests > 1
+    is_untracked = layers.is_custom and not journal.counts and journal.requests > len(journal.epochs)
     lacks_history = journal.has_spent_passes or (origin.turns is not None and origin.turns.has_gaps)
     reasons = {
         OVERLAP: any(tracker.has_overlapping_passes for tracker in journal.trackers),

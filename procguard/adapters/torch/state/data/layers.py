@@ -64,8 +64,6 @@ class Layers:
             for key, member in objects.members_of(get()).items():
                 if key == loaders.WORKERS_KEY and isinstance(get(), DataLoader):
                     continue
-                if loaders.is_iterator(member) and index in self.trackers:
-                    self.trackers[index].keeps_iterator = True
                 if member is not None and id(member) in tracked:
                     slots.append(Slot(owner=index, key=key, loader=tracked[id(member)]))
                 else:

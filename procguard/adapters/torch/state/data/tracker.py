@@ -62,7 +62,6 @@ class LoaderTracker:
         spent: makes the next pass a spent one, with this many batches. See ``journal``.
         placeholder: what a replay yields in place of a trained batch.
         needs_stand_in: whether that has to be a real batch, because an error in a wrapper would be final.
-        keeps_iterator: whether the loader holds its own iterator, which the script may renew at any time.
         samplers: functions that return the objects which choose the indices, by their path.
     """
 
@@ -80,7 +79,7 @@ class LoaderTracker:
         self.spent: int | None = None
         self.placeholder: Any = {}
         self._stand_in: Any = None
-        self.needs_stand_in = self.keeps_iterator = False
+        self.needs_stand_in = False
         self.has_overlapping_passes = self.has_unsaved_list = False
         self._first_tensor: Callable[[], Any] = lambda: None
         self.samplers = {
@@ -492,8 +491,8 @@ def listening(listener: Listener | None) -> AbstractContextManager[None]:
 def _install() -> None:
     def find_tracker(loader: DataLoader[Any]) -> LoaderTracker | None:
         if (listener := current_listener()) is None:
-            known = _trackers.get(loader) if type(loader).__hash__ is not None else None
-            return known if known is not None and known.keeps_iterator else None
+            # The script may renew such an iterator at any time.
+            return _trackers.get(loader) if loaders.keeps_iterator(loader) else None
         listener(tracker := tracker_of(loader))
         return tracker
 

@@ -43,6 +43,16 @@ RARE_EXAMPLES = [
             "faults": [("crash", 0.98)],
         },
     ),
+    (
+        "checkpointer",
+        {
+            "form": "keeps iterator",
+            "renews_iterator_in": 1,
+            "limit": 1,
+            "workers": {"num_workers": 1},
+            "faults": [("stop", 0.0)],
+        },
+    ),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),
