@@ -62,6 +62,8 @@ class OtherLoaders:
         records: dict[str, list[LoaderRecord | None]] = {}
         for name in sorted(self._trackers.keys() | self._pending.keys()):
             trackers = [each for each in self._trackers.get(name, ()) if each not in except_for]
+            # A training loader that begins its own pass looks like another loader until the loop reads it.
+            trackers = [tracker for tracker in trackers if not tracker.was_carried_over]
             pending = self._pending.get(name, [])
             if name in self._reused or len(trackers) + len(pending) <= 1:
                 records[name] = [*map(_record_of, trackers), *pending]

@@ -79,7 +79,7 @@ class LoaderTracker:
         self.spent: int | None = None
         self.placeholder: Any = {}
         self._stand_in: Any = None
-        self.needs_stand_in = False
+        self.needs_stand_in = self.was_carried_over = False
         self.has_overlapping_passes = self.has_unsaved_list = False
         self._first_tensor: Callable[[], Any] = lambda: None
         self.samplers = {
@@ -128,6 +128,7 @@ class LoaderTracker:
 
     def carry_over(self) -> None:
         """Call at an origin that the current pass outlives."""
+        self.was_carried_over = True
         self._reload = self._reload_record(self._yielded)
         self._first_tensor = lambda: None
 

@@ -53,6 +53,15 @@ RARE_EXAMPLES = [
             "faults": [("stop", 0.0)],
         },
     ),
+    (
+        "checkpointer",
+        {
+            "form": "keeps early iterator",
+            "recreates": True,
+            "workers": PERSISTENT,
+            "faults": [("crash", 0.2)],
+        },
+    ),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),
