@@ -52,7 +52,8 @@ def train(example, attempt):
         for epoch in saver.epochs(example.get("epochs", 3)):
             loader = loaders[0] if loaders else saver.follow(loader_of(example))
             sources.set_epoch(loader, epoch)
-            if epoch == example.get("renews_iterator_in") and isinstance(loader, sources.KeepsIterator):
+            has_iterator = isinstance(loader, sources.KeepsIterator) and loader.running is not None
+            if has_iterator and epoch == example.get("renews_iterator_in"):
                 loader.start()
             batches = islice(loader, example.get("limit", 100) - saver.first_batch)
             for index, batch in enumerate(batches, saver.first_batch):
