@@ -186,7 +186,11 @@ class Resumption:
             self._consolidate(may_restore=True)
             return self._candidates()
         steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
-        return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
+        # The launcher saves a snapshot before a pause. That copy is no better if memory has an alternative.
+        suspect = {each.step for each in in_memory if not each.is_trusted}
+        if not any(each.is_trusted for each in in_memory):
+            suspect.clear()
+        return in_memory + [Candidate(step not in suspect, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _reject(self, name: str) -> None:
         if name == self._restored:  # with another layout, ranks need the parts of other nodes

@@ -93,6 +93,7 @@ class Snapshotter:
     Attributes:
         files: the open files of the checkpoint that was loaded.
         reached_step: see ``Resumption``.
+        launcher: the connection to ``procguard-run``, if there is one.
         just_saved: what the last ``step_ended`` has saved, if anything.
         may_save: called with the step before it is saved. If it returns False, the snapshot is skipped.
     """
@@ -145,6 +146,7 @@ class Snapshotter:
         self._copier = copying.Copier(self._pool, self._voter.record_failed_copy)
         self._resources.callback(self._copier.close)
 
+        self.launcher = memory.link
         self.console = JobConsole(memory, ranks.rank)
         self.just_saved: Saved | None = None
         self.may_save: Callable[[int], bool] = lambda step: True
