@@ -150,7 +150,7 @@ PURE = {
     "lighthouse.peer_levels",
     "lighthouse.quorum.rules",
     "lighthouse.quorum.requests",
-    "lighthouse.rendezvous.bad_nodes",
+    "lighthouse.recovery",
     "lighthouse.rendezvous.formation",
     "lighthouse.rendezvous.replacement",
     "lighthouse.rendezvous.requests",
@@ -178,6 +178,7 @@ PURE = {
     "wire.outcome_messages",
     "wire.progress_messages",
     "wire.protocol",
+    "wire.recovery_messages",
     "wire.rendezvous_messages",
     "wire.snapshot_messages",
 }

@@ -15,6 +15,7 @@ from procguard.agent.spec import Entrypoint, OnAgentDeath
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.wire.messages import clipped
+from procguard.wire.recovery_messages import RestartLimits
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 MAX_RESTARTS = 3
@@ -87,6 +88,8 @@ class JobPlan(LaunchConfig):
     """How long a worker may stay in uninterruptible sleep (D state). If None, the environment decides."""
     resets_restarts: bool = False
     """Whether each committed step resets the count toward ``max_restarts``."""
+    has_default_stalled_restarts: bool = False
+    """Whether the recovery policy may exceed ``stalled_restarts``, because the user has not set it."""
     script: tuple[str, ...] = ()
     """The script and its arguments, as the user gave them. Empty in a launch from Python."""
 
@@ -113,6 +116,16 @@ class JobPlan(LaunchConfig):
     def total_restarts(self) -> int:
         """The limit on restarts over the whole run, which the rendezvous enforces for all nodes."""
         return UNLIMITED_RESTARTS if self.resets_restarts else self.max_restarts
+
+    @property
+    def restart_limits(self) -> RestartLimits:
+        restarts = min(max(0, self.max_restarts), UNLIMITED_RESTARTS)
+        return RestartLimits(
+            total=None if self.resets_restarts else restarts,
+            stepless=restarts if self.resets_restarts else None,
+            stalled=min(self.stalled_restarts, UNLIMITED_RESTARTS) if self.stalled_restarts > 0 else None,
+            is_stalled_explicit=not self.has_default_stalled_restarts,
+        )
 
     @property
     def command(self) -> tuple[str, ...]:

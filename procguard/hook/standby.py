@@ -47,8 +47,9 @@ class Standby:
         """The memory address and length of each environment variable's value, for overwriting it in place."""
         self._name = ctypes.create_string_buffer(16)
         self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
-        self._libc.prctl(PR_SET_NAME, PROCESS_NAME, 0, 0, 0)
         self._libc.prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        # The name tells the launcher that it may now suspend this process.
+        self._libc.prctl(PR_SET_NAME, PROCESS_NAME, 0, 0, 0)
         self._initial = dict(os.environ)
         self._control = socket.socket(fileno=take_settings()["standby"])
         self._control.set_inheritable(False)

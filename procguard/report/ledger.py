@@ -30,6 +30,7 @@ class Ledger:
         self.delivered: list[str] = []
         self.node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
         self.previous_step: int | None = None
+        self.earlier_launches_s = 0.0
         self.reached_step = 0
         self.saved_step: int | None = None
         self.server: tuple[str, str] | None = None
@@ -55,6 +56,7 @@ class Ledger:
                 self.add_node_events(record, is_final=True)
                 corrections.set_final_step(record, self.reached_step, self.saved_step, self.ended_at)
             record.previous_step = self.previous_step
+            record.earlier_launches_s = self.earlier_launches_s
             record.launched_at = record.launched_at or min(self.began_at, record.began_at or self.began_at)
             warnings = record.warnings | self.warnings
             record.warnings = {topic: text for topic, text in warnings.items() if text}

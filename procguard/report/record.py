@@ -221,6 +221,8 @@ class LaunchRecord(Struct):
     """When a launcher that had no workers received its stop signal."""
     start_error: Text = ""
     """Why the launch failed before it could start any workers."""
+    earlier_launches_s: Time = 0.0
+    """The sum of ``productive_s`` over the job's earlier launches."""
 
     @property
     def interrupted_step(self) -> int | None:

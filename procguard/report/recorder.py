@@ -262,6 +262,11 @@ class Recorder:
         """The step at which the previous launch was interrupted, once that has been read."""
         return self._ledger.previous_step
 
+    @property
+    def earlier_launches_s(self) -> float:
+        """How long the job's earlier launches have trained, once that has been read."""
+        return self._ledger.earlier_launches_s
+
     def incidents(self) -> list[Incident]:
         """Return this launch's incidents, oldest first."""
         with self._ledger.lock:

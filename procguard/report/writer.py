@@ -258,6 +258,7 @@ class RecordWriter:
                 ledger.journal = Journal(uuid4().hex)
                 loss = ledger.journal.inherit(stored, ledger.now())
                 ledger.previous_step = stored.previous_step
+                ledger.earlier_launches_s = stored.earlier_launches_s
                 ledger.add_delivered(stored.delivered)
             elif not writes and ledger.journal.is_inherited:
                 ledger.journal = Journal(uuid4().hex)
@@ -333,6 +334,7 @@ class RecordWriter:
             self._name = ""  # a launch that is rejected, because the directory is in use, must not change it
         if previous is not None:
             self._ledger.previous_step = previous.interrupted_step
+            self._ledger.earlier_launches_s = previous.earlier_launches_s + previous.productive_s
         return outcome if is_own else None
 
     def _warn(self, problem: str) -> None:

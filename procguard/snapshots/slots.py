@@ -34,7 +34,10 @@ DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
 RESUMES_MAX = 2
-"""A snapshot is considered suspect once this many restarts from it have failed to complete a step."""
+"""A snapshot is considered suspect once this many restarts from it have failed to complete a step.
+
+Without replicas, the launcher overwrites the count with the decision of the recovery policy.
+"""
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
 _STEP, _STEP_WITHIN_BYTES = re.compile(rb',"step":([0-9]{1,18}),'), 512

@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from procguard.wire.messages import Incarnation, Name, Opaque, Seconds, Text, Token, UInt63, optional_fields
+from procguard.wire.recovery_messages import AttemptReport, Decision
 
 
 class RunLimits(NamedTuple):
@@ -44,6 +45,7 @@ class HostedReplica(NamedTuple):
     "last_round",
     "trained_rounds",
     "was_spare",
+    "release",
 )
 class NodeOffer(NamedTuple):
     """A node's request to join the next round."""
@@ -73,6 +75,8 @@ class NodeOffer(NamedTuple):
     """The node's consecutive rounds up to ``last_round``, since its workers first reported a step."""
     was_spare: bool = False
     """Whether the node has seen the job run without it. Only the job's record depends on this."""
+    release: Text = ""
+    """The version of ProcGuard in a job without replicas. Empty up to release c66d7425."""
 
 
 class RoundNode(NamedTuple):
@@ -117,17 +121,20 @@ class Exclusion(NamedTuple):
     reason: Text
 
 
+@optional_fields("followers")
 class Trial(NamedTuple):
-    """Clears ``node`` if ``rank`` fails next on another node, within ``length_s`` of its start."""
+    """``rank`` has failed on ``node``. The failure follows it if it fails elsewhere within ``length_s``."""
 
     node: Name
     rank: UInt63
     length_s: Seconds
+    followers: tuple[Name, ...] = ()
+    """The nodes on which that has happened."""
 
 
-@optional_fields()
+@optional_fields("suspects", "reasons")
 class NodeHistory(NamedTuple):
-    """The state of ``lighthouse.rendezvous.bad_nodes``. Each node has a copy, so it survives a takeover."""
+    """The state of ``lighthouse.recovery.nodes``. Each node has a copy, so it survives a takeover."""
 
     failures: tuple[Name, ...] = ()
     """The node on which each failure began."""
@@ -136,10 +143,15 @@ class NodeHistory(NamedTuple):
     excluded: tuple[Exclusion, ...] = ()
     trial: Trial | None = None
     is_script_at_fault: bool = False
+    """Only release c66d7425 uses this."""
     actions: tuple[tuple[UInt63, Text], ...] = ()
     """The latest decisions as numbered sentences, for the console and the report."""
     expiries: tuple[tuple[Text, Seconds], ...] = ()
-    """The training time until each node's failures expire. The empty name stands for the script."""
+    """The training time until each node's failures expire."""
+    suspects: tuple[Name, ...] = ()
+    """The nodes on which a failure has ever begun, the most recent last."""
+    reasons: tuple[Exclusion, ...] = ()
+    """Why each node with too many ``failures`` is unwanted."""
 
 
 class Absence(NamedTuple):
@@ -149,7 +161,7 @@ class Absence(NamedTuple):
     was_requested: bool
 
 
-@optional_fields("purpose", "history", "absences")
+@optional_fields("purpose", "history", "absences", "decision")
 class RoundAssignment(NamedTuple):
     id: RoundId
     restart_count: UInt63
@@ -161,6 +173,8 @@ class RoundAssignment(NamedTuple):
     history: NodeHistory | None = None
     absences: tuple[Absence, ...] = ()
     """Those of the previous round."""
+    decision: Decision | None = None
+    """None unless the nodes have sent an ``AttemptReport``."""
 
 
 class RunEnd(IntEnum):
@@ -213,7 +227,14 @@ class CancelCause(NamedTuple):
 
 
 @optional_fields(
-    "failure_kind", "step", "mirrored_step", "is_mirror_saved", "purpose", "origin", "has_handed_over"
+    "failure_kind",
+    "step",
+    "mirrored_step",
+    "is_mirror_saved",
+    "purpose",
+    "origin",
+    "has_handed_over",
+    "attempt",
 )
 class NodeReport(NamedTuple):
     """A node's full state. The agent resends it until the lighthouse replies."""
@@ -247,6 +268,8 @@ class NodeReport(NamedTuple):
     """Where the failure of ``round`` began, if this node knows."""
     has_handed_over: bool = False
     """Whether the next round can get this excluded node's snapshots. It does not change ``serial``."""
+    attempt: AttemptReport | None = None
+    """Accompanies the ``offer`` of a launcher that follows the recovery policy."""
 
 
 NOTES_PREFIX = "procguard/notes/"

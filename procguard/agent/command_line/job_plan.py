@@ -24,7 +24,11 @@ def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
     """Raises ``UsageError`` if the options conflict."""
     program, arguments = _command(line, environment)
     plan = plan_of(_launch_config(line, environment), program, arguments, environment)
-    plan = replace(plan, script=(line.script, *line.arguments))
+    plan = replace(
+        plan,
+        script=(line.script, *line.arguments),
+        has_default_stalled_restarts="stalled_restarts" not in line.given,
+    )
     if (line.options["replicas"] or plan.checkpoint_dir) and "max_restarts" not in line.given:
         plan = replace(plan, max_restarts=MAX_RESTARTS, resets_restarts=True)
     return _with_replicas(plan, line, environment) if line.options["replicas"] else plan

@@ -39,6 +39,7 @@ from procguard.agent.discovery.hosting_thread import OPEN_TO_ALL, HostingThread
 from procguard.agent.discovery.moved_lighthouse import MovedLighthouse
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan, describe_launch, digest
+from procguard.agent.status.collector import own_release
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings, Variable, parse_address, parse_flag
@@ -135,6 +136,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             & {"keep_alive_interval", "keep_alive_max_attempt"},
             launcher=hosting.state.token if hosting else "",
             host="" if plan.replicas or link.replica else socket.gethostname(),
+            release="" if plan.replicas or link.replica else own_release(),
             is_shared=is_shared,
             fixed_address=fixed_address if route.mode is Mode.STATIC else None,
             may_move=True,

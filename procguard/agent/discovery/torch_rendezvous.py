@@ -13,15 +13,22 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
 
 from procguard.agent.discovery.endpoints import DEFAULT_RUN_ID
 from procguard.agent.plan import JobPlan
+from procguard.agent.status.collector import own_release
 from procguard.agent.workers.torch_plugins import import_from_torch
-from procguard.client.rendezvous.rounds import Node, Round
+from procguard.client.rendezvous.rounds import Node, Round, describe_releases
 from procguard.errors import RendezvousClosed, UsageError
+from procguard.lighthouse.recovery.nodes import Cluster
+from procguard.lighthouse.recovery.policy import Attempt, decide
+from procguard.system.decoding import resolved
 from procguard.system.network.servers import ReservedPort
-from procguard.wire.rendezvous_messages import CancelCause, CancelKind
+from procguard.wire.recovery_messages import AttemptReport, Decision
+from procguard.wire.rendezvous_messages import COLD_RETRY, CancelCause, CancelKind
 
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
@@ -29,6 +36,15 @@ PURPOSE_WAIT_S = 1.0
 """How long a failure that would end the job waits for another node's planned restart to explain it."""
 LINGER_S = 5.0
 """How long ``close`` waits for the other nodes, because this process may be hosting their store."""
+
+
+class _LastAttempt(NamedTuple):
+    """A node's input to the recovery policy."""
+
+    rounds: int
+    restart_count: int
+    decision: Decision
+    report: AttemptReport
 
 
 class TorchRendezvous:
@@ -47,6 +63,7 @@ class TorchRendezvous:
         self._port: ReservedPort | None = None
         self._cancel_reason, self._cancel_cause = "", CancelCause()
         self._purpose = ""
+        self._report = AttemptReport()
         self._succeeded = False
         self._callbacks: list[Callable[[], None]] = []
         self._done = threading.Event()
@@ -66,6 +83,11 @@ class TorchRendezvous:
         own = socket.gethostname(), self._local_world_size, self._restarts, self._port.port
         if self._purpose:  # before the offer, so that a node that has read all offers finds it
             self._store.set("planned", json.dumps([self._purpose, self._round.restart_count]))
+        last = _LastAttempt(
+            self._round.number, self._round.restart_count, self._round.decision or Decision(), self._report
+        )
+        self._store.set(f"attempt/{formed.rank}", msgspec.json.encode(last))
+        self._store.set(f"release/{formed.rank}", own_release())
         self._store.set(f"node/{formed.rank}", json.dumps(own))
         offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
         hosts, sizes, restarts, ports = zip(*offers, strict=True)
@@ -74,13 +96,45 @@ class TorchRendezvous:
         if self._store.check(["planned"]):
             purpose, self._restarts = json.loads(self._store.get("planned"))
         nodes, master = tuple(map(Node, hosts, hosts, sizes)), formed.bootstrap_store_info.master_addr
+        mismatch = describe_releases(
+            {f"node {rank} ({host})": self._release_of(rank) for rank, host in enumerate(hosts)}
+        )
         self._round = Round(
-            self._round.number + 1, self._restarts, formed.rank, nodes, master, ports[0], purpose
+            self._round.number + 1,
+            self._restarts,
+            formed.rank,
+            nodes,
+            master,
+            ports[0],
+            purpose,
+            decision=None if mismatch else self._decide(len(nodes), purpose),
+            release_mismatch=mismatch,
         )
         self._done = threading.Event()
         self._watcher = threading.Thread(target=self._watch, args=(self._done,), daemon=True)
         self._watcher.start()
         return self._round
+
+    def record_attempt(self, report: AttemptReport) -> None:
+        self._report = report
+
+    def _release_of(self, rank: int) -> str:
+        key = f"release/{rank}"
+        return str(self._store.get(key).decode()) if self._store.check([key]) else ""
+
+    def _decide(self, node_count: int, purpose: str) -> Decision:
+        """All nodes read the same input, so they reach the same decision."""
+        contents = [self._store.get(f"attempt/{rank}") for rank in range(node_count)]
+        nodes = [msgspec.json.decode(content, type=resolved(_LastAttempt)) for content in contents]
+        oldest = max(nodes, key=lambda node: node.rounds)
+        attempt = Attempt(
+            oldest.decision,
+            {str(rank): node.report for rank, node in enumerate(nodes)},
+            oldest.restart_count,
+            has_failed=self._restarts > oldest.restart_count,
+            has_failed_warm=purpose == COLD_RETRY,
+        )
+        return decide(attempt, Cluster()).decision
 
     def wait_reason(self) -> str:
         """Describe what ``join`` is waiting for."""

@@ -25,6 +25,7 @@ from procguard.agent.group import machine
 from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind, Phase
 from procguard.agent.group.monitor import WorkerMonitor
 from procguard.agent.group.protection import ProtectionWatch
+from procguard.agent.group.recovery import Recovery
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.group.runner import WorkerRunner
 from procguard.agent.hangs.investigator import Stall
@@ -98,8 +99,12 @@ class GroupLoop:
         self._hangs = SharedDetector(plan.progress_timeout, allow_rollback=bool(plan.replicas))
         self._readiness = Readiness(plan.node_check, plan.node_check_timeout, link.environment)
         self._state, self._machine = RoundState(WorkerGroup(spec)), GroupMachine(plan)
+        self._joined_round = self._state.round
+        """During a pause, this is ahead of the workers' round."""
         self._inbox: Queue[object] = Queue()
         self._outcome: Outcome | None = None
+        self._recovery: Recovery | None = None
+        """None for a replica."""
         self._save_at = inf
         self._has_current_mirrors = False
         """Whether the mirrors on this node belong to the job's present set of nodes."""
@@ -150,7 +155,12 @@ class GroupLoop:
                     )
                     self._protection.check()
                     self._link.report(self._state.round.number, self._hangs.last_step)
-                    timeout_s = min(self._hangs.interval_s, self._log_long_wait(), self._save_if_waiting())
+                    timeout_s = min(
+                        self._hangs.interval_s,
+                        self._log_long_wait(),
+                        self._save_if_waiting(),
+                        self._end_pause_if_due(),
+                    )
                     event = None
                     with contextlib.suppress(Empty):
                         event = self._inbox.get(timeout=timeout_s)
@@ -201,6 +211,9 @@ class GroupLoop:
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console
         )
+        if not (plan.replicas or self._link.replica):
+            self._recovery = Recovery(plan, self._hangs, self._runner.snapshots, self._console)
+            stack.callback(self._recovery.close)
         if uses_standby(plan):
             self._runner.use_standby(self._standby, self._preload or (), stack)
         return record
@@ -211,7 +224,7 @@ class GroupLoop:
             self._monitor.begin_round()
             self._monitor.reporter.running()
             self._protection.stop_watching()
-            event = machine.Adopted(record.round, running)
+            event = machine.Adopted(self._with_decision(record.round), running)
         elif record:
             while not self._inbox.empty():  # discard exit events from the previous agent's workers
                 self._inbox.get()
@@ -299,6 +312,19 @@ class GroupLoop:
         self._runner.snapshots.save(own if self._state.was_spare else ())
         return inf
 
+    def _end_pause_if_due(self) -> float:
+        """Return the seconds until the next check is due."""
+        if self._recovery is None or self._machine.phase is not Phase.PAUSED:
+            return inf
+        if left_s := self._recovery.pause_left_s():
+            return left_s
+        self._reset_hang_detection(self._joined_round)  # the pause is not part of the workers' startup
+        self._step(machine.PauseEnded())
+        return 0.0
+
+    def _with_decision(self, round_: Round) -> Round:
+        return round_._replace(decision=self._recovery.joined(round_) if self._recovery else None)
+
     def _hand_over(self) -> None:
         """Runs on the rendezvous thread, before a round forms without this node."""
         self._save_at = inf  # the job is not waiting, and the new workers write the other parts
@@ -337,13 +363,10 @@ class GroupLoop:
                 self._handle(self._monitor.on_stall(event))
             case machine.Joined():
                 self._monitor.reporter.joined(event.round)
-                self._step(machine.Joined(event.round, self._reset_hang_detection(event.round)))
+                self._joined_round = self._with_decision(event.round)
+                self._step(machine.Joined(self._joined_round, self._reset_hang_detection(event.round)))
             case machine.WorkersStopped():
-                self._monitor.record_exits()
-                if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
-                    self._monitor.reporter.failed(self._monitor.investigator.secondary_ranks)
-                    self._protection.explain_failure()
-                self._step(event)
+                self._workers_stopped(event)
             case machine.Signaled():
                 self._console.stop(event.number)
                 self._console.excuse_termination()
@@ -356,6 +379,15 @@ class GroupLoop:
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, machine.Event):
                 self._step(event)
+
+    def _workers_stopped(self, event: machine.WorkersStopped) -> None:
+        self._monitor.record_exits()
+        if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
+            self._monitor.reporter.failed(self._monitor.investigator.secondary_ranks)
+            self._protection.explain_failure()
+        if self._recovery:
+            self._recovery.workers_stopped()
+        self._step(event)
 
     def _worker_ended(self, event: WorkerEnded) -> None:
         worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
@@ -378,6 +410,8 @@ class GroupLoop:
         is_stop_requested, drain = self._is_stop_requested, None
         if self._machine.phase is Phase.RUNNING:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
+        if self._recovery:
+            self._recovery.observe()
         self._machine.observed = machine.Observed(
             has_stepped,
             steps.stalled_count_after_failure,
@@ -386,19 +420,20 @@ class GroupLoop:
             is_stop_requested=is_stop_requested,
             drain=drain,
             has_job_ended=self._link.has_job_ended,
+            reached_limit=self._recovery.reached_limit if self._recovery else "",
         )
-        with self._hangs as detector:
-            detector.restart_obstacle = self._machine.restart_obstacle or self._missing_evidence()
-            idle_s = detector.idle_s
+        obstacle = self._machine.restart_obstacle
         if warm := self._runner.warm:
-            warm.observe(
-                has_stepped=has_stepped, may_restart=not self._machine.restart_obstacle, idle_s=idle_s
-            )
+            warm.observe(has_stepped=has_stepped, may_restart=not obstacle)
             self._machine.observed = self._machine.observed._replace(
                 is_on_trial=warm.policy.is_on_trial, warm_difference=warm.facts.difference
             )
-            if warm.policy.is_hung:
-                self._step(machine.WorkerHangs(0, f"no progress for {idle_s:.0f} s"))
+            if warm.policy.is_on_trial:  # a cold retry counts toward no limit
+                obstacle = ""
+        with self._hangs as detector:
+            detector.restart_obstacle = obstacle or self._missing_evidence()
+        if self._recovery and (conflict := self._recovery.release_conflict()):
+            self._step(machine.NotStarted(conflict))
 
     @property
     def _is_stop_requested(self) -> bool:
@@ -443,6 +478,7 @@ class GroupLoop:
         for effect in self._machine.step(event):
             self._perform(effect)
         self._state.group.state = self._machine.state
+        self._console.is_pausing = self._machine.phase is Phase.PAUSED
 
     # --- effects ---
 
@@ -453,21 +489,13 @@ class GroupLoop:
                 self._save_at = time.monotonic() + SAVE_DELAY_S
                 self._runner.snapshots.stop_requested = False  # it was a drain
                 self._monitor.hook.end_round()
-                self._calls.join()
-            case machine.StartWorkers():
-                self._start(effect.round)
-            case machine.StopWorkers():
-                self._stop(effect)
-            case machine.AnswerRestart():
-                self._runner.snapshots.answer_restart(effect.obstacle)
-                self._monitor.reporter.witnessed(effect.failure, [])
-            case machine.KillWorkers():
-                self._runner.kill()
+                self._calls.join(self._recovery.final_report() if self._recovery else None)
+            case machine.Pause():
+                assert self._recovery is not None
+                self._recovery.begin_pause(effect.seconds)
             case machine.ReportFailure():
                 self._calls.report_failure(effect.text, effect.kind, effect.origin)
             case machine.RetryCold():
-                assert self._runner.warm is not None
-                self._runner.warm.policy.stay_cold()
                 self._calls.restart_for(COLD_RETRY)
             case machine.ShowCancellation():
                 self._monitor.reporter.canceled(effect.event)
@@ -481,8 +509,31 @@ class GroupLoop:
                 _log.info("%s", effect.text)
             case machine.End():
                 self._outcome = effect.outcome
+            case _:
+                self._control_workers(effect)
+
+    def _control_workers(
+        self, effect: machine.StartWorkers | machine.StopWorkers | machine.AnswerRestart | machine.KillWorkers
+    ) -> None:
+        match effect:
+            case machine.StartWorkers():
+                self._start(effect.round)
+            case machine.StopWorkers():
+                self._stop(effect)
+            case machine.AnswerRestart():
+                self._answer_restart(effect)
+            case machine.KillWorkers():
+                self._runner.kill()
+
+    def _answer_restart(self, answer: machine.AnswerRestart) -> None:
+        if self._recovery and not answer.obstacle:
+            self._recovery.nan_found()
+        self._runner.snapshots.answer_restart(answer.obstacle)
+        self._monitor.reporter.witnessed(answer.failure, [])
 
     def _start(self, round_: Round) -> None:
+        if self._recovery:
+            self._recovery.workers_starting()
         self._has_current_mirrors &= len(round_.nodes) == len(self._state.round.nodes)
         self._runner.begin_round(round_)
         self._monitor.begin_round()
@@ -493,6 +544,8 @@ class GroupLoop:
 
     def _stop(self, stop: machine.StopWorkers) -> None:
         began_at = time.time()
+        if self._recovery:
+            self._recovery.workers_stopping()
         self._monitor.investigator.capture_before_stop(self._state.pids, stop.kind)
         self._state.record_stop_time(time.time())
         self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)

@@ -1,8 +1,8 @@
 """Decides when a group's workers start, stop and restart. Does no I/O.
 
-``loop`` passes *events* to ``GroupMachine.step``, and performs the *effects* that it returns. Every limit on
-the workers' restarts is here, except that the rendezvous counts all nodes' failures toward
-``--max-restarts``.
+``loop`` passes *events* to ``GroupMachine.step``, and performs the *effects* that it returns. Without
+replicas, each round comes with a ``Decision`` of the recovery policy. The limits on a replica's restarts are
+here. In both cases, the rendezvous counts all nodes' failures toward an explicit ``--max-restarts``.
 
 A *round* is one attempt to run the workers, beginning with a rendezvous of the nodes. If one worker fails,
 all workers restart in a new round. They also restart if the round is *canceled*, which happens when a node
@@ -32,6 +32,8 @@ _KINDS_BY_SIGNAL |= {each.name: CancelKind.WORKER_TERMINATED for each in PREEMPT
 class Phase(Enum):
     JOINING = auto()
     """Waiting for the rendezvous to complete."""
+    PAUSED = auto()
+    """The round has formed, but its workers start later."""
     RUNNING = auto()
     STOPPING = auto()
     FINISHED = auto()
@@ -79,6 +81,8 @@ class Observed(NamedTuple):
     is_on_trial: bool = False
     """Whether a warm start could be the cause of a failure now. See ``workers.warm_policy``."""
     warm_difference: str = ""
+    reached_limit: str = ""
+    """Without replicas, the option that would end the job if the workers failed now."""
 
 
 # --- events ---
@@ -95,6 +99,11 @@ class Joined:
 
     round: Round
     stalled_restarts: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PauseEnded:
+    """The result of ``Pause``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +201,7 @@ class Signaled:
 Event = (
     Ready
     | Joined
+    | PauseEnded
     | Adopted
     | NotJoined
     | NotStarted
@@ -212,6 +222,13 @@ Event = (
 @dataclass(frozen=True, slots=True)
 class Join:
     """Join the next round, and respond with ``Joined`` or ``NotJoined``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """Save the newest snapshot, wait for at least ``seconds``, and respond with ``PauseEnded``."""
+
+    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +313,7 @@ class End:
 
 Effect = (
     Join
+    | Pause
     | StartWorkers
     | StopWorkers
     | AnswerRestart
@@ -403,12 +421,15 @@ class GroupMachine:
                 yield from self._on_effect_result(event)
 
     def _on_effect_result(
-        self, answer: NotJoined | FailureReported | WorkersStopped | OthersFinished
+        self, answer: NotJoined | PauseEnded | FailureReported | WorkersStopped | OthersFinished
     ) -> Iterator[Effect]:
         match answer:
             case NotJoined():
                 if self.phase is Phase.JOINING:
                     yield self._end(Outcome(answer.ending, answer.why))
+            case PauseEnded():
+                if self.phase is Phase.PAUSED:
+                    yield self._start_workers()
             case FailureReported():
                 self._may_restart = answer.may_restart
                 yield from self._restart_or_end()
@@ -432,6 +453,9 @@ class GroupMachine:
     def restart_obstacle(self) -> str:
         """Why the group would fail if its workers were stopped now, or an empty string."""
         plan, observed = self._plan, self.observed
+        if self._round.decision is not None:
+            option = "--max-restarts" if self._lacks_snapshot() else observed.reached_limit
+            return f"{option} allows no further restart" if option else ""
         if 0 < plan.stalled_restarts <= observed.stalled_restarts_on_failure:
             return "--stalled-restarts allows no further restart"
         if observed.has_job_ended:
@@ -446,6 +470,8 @@ class GroupMachine:
 
     def _count_restart(self, event: Joined) -> str:
         """Return why the new round must not start, or an empty string."""
+        if (decision := event.round.decision) is not None:
+            return decision.reason if decision.ends_job else ""
         observed, stalled = self.observed, event.stalled_restarts
         if 0 < self._plan.stalled_restarts <= stalled:
             step = observed.highest_step
@@ -471,13 +497,23 @@ class GroupMachine:
         if self.refusal:
             yield self._end(Outcome(OutcomeKind.FAILED, self.refusal))
             return
-        self.phase, self.state, self._is_stopped = Phase.RUNNING, WorkerState.HEALTHY, False
         self._round = event.round
+        decision = event.round.decision
         if isinstance(event, Adopted):
-            self._running = set(event.running)
-            return
-        self._running = set(range(event.round.nodes[event.round.group_rank].local_world_size))
-        yield StartWorkers(event.round)
+            self._begin_running(set(event.running))
+        elif decision is not None and (decision.pause_s or decision.frees_memory):
+            self.phase = Phase.PAUSED
+            yield Pause(decision.pause_s)
+        else:
+            yield self._start_workers()
+
+    def _start_workers(self) -> Effect:
+        self._begin_running(set(range(self._round.nodes[self._round.group_rank].local_world_size)))
+        return StartWorkers(self._round)
+
+    def _begin_running(self, local_ranks: set[int]) -> None:
+        self.phase, self.state, self._is_stopped = Phase.RUNNING, WorkerState.HEALTHY, False
+        self._running = local_ranks
 
     def _worker_exited(self, event: WorkerExited) -> Iterator[Effect]:
         if self.phase is not Phase.RUNNING:
@@ -507,6 +543,9 @@ class GroupMachine:
             yield ShowCancellation(event)
             yield Log(f"The workers on this node succeeded, but the round failed: {event.why}")
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
+            yield Join()
+        elif self.phase is Phase.PAUSED:
+            self.phase = Phase.JOINING
             yield Join()
         elif self.phase is Phase.RUNNING:
             yield ShowCancellation(event)
@@ -542,7 +581,7 @@ class GroupMachine:
 
     def _retry_cold(self, why: str) -> Iterator[Effect]:
         self.phase, self._may_restart = Phase.STOPPING, None
-        text = f"the warm restart failed ({why}), so restarts are cold from now on"
+        text = f"the warm restart failed ({why}), so it is retried cold"
         yield RetryCold()
         yield ShowCancellation(RoundCanceled(text, is_cold_retry=True))
         yield StopWorkers(text)

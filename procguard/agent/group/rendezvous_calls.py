@@ -15,9 +15,10 @@ from procguard.agent.group import machine
 from procguard.agent.group.machine import Outcome, OutcomeKind
 from procguard.agent.workers.event_lines import EventLines
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
-from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous
+from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous, SharedDecisions
 from procguard.errors import NodeUnfit, RendezvousClosed
 from procguard.system.threads import JobThread
+from procguard.wire.recovery_messages import AttemptReport
 from procguard.wire.rendezvous_messages import DRAIN, CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
@@ -84,8 +85,10 @@ class RendezvousCalls:
         """Describe why the rendezvous has not completed yet."""
         return self._rendezvous.wait_reason()
 
-    def join(self) -> None:
+    def join(self, report: AttemptReport | None = None) -> None:
         """Join the next round once this node passes its readiness checks."""
+        if report is not None and isinstance(self._rendezvous, SharedDecisions):
+            self._rendezvous.record_attempt(report)
         self._has_checked_stop = False
         self._thread.call(self._join)
 

@@ -24,7 +24,7 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.errors import NodeUnfit, UsageError
 from procguard.process.exits import Stop, StopReason
 from procguard.snapshots.keeper import SnapshotKeeper
-from procguard.wire.rendezvous_messages import COLD_RETRY
+from procguard.wire.recovery_messages import Decision
 
 _log = logging.getLogger(__name__)
 
@@ -131,8 +131,8 @@ class WorkerRunner:
         workers, files = self._state.group.workers, self._state.files
         try:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
-            is_retry = self._state.round.purpose == COLD_RETRY
-            with self.warm.starting(starts, is_cold_retry=is_retry) if self.warm else nullcontext() as forker:
+            decision = self._state.round.decision or Decision()
+            with self.warm.starting(starts, decision) if self.warm else nullcontext() as forker:
                 self.workers.start(starts, forker)
             self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)

@@ -1,4 +1,4 @@
-"""Detects restart loops by counting consecutive restarts in which training reaches no new step.
+"""Tracks the workers' steps. For a replica, it also counts the restarts in a row that reach no new step.
 
 A *round* lasts from one (re)start of a node's workers to the next. Many scripts report steps only on rank 0,
 so nothing is counted on a node whose ranks have never reported a step. This module does no I/O.
@@ -25,6 +25,7 @@ class Steps:
         self.first: int | None = None
         """The first step that was reported in this round."""
         self.high_water_mark = -1
+        self.has_renewed_timer = False
         self._has_advanced = False
         self._pids_with_timers: set[int] = set()
         self._reporting_ranks: set[int] = set()
@@ -48,7 +49,12 @@ class Steps:
         is_second = pid in self._pids_with_timers
         self._pids_with_timers.add(pid)
         self._has_advanced = self._has_advanced or is_second
+        self.has_renewed_timer |= is_second
         return is_second
+
+    @property
+    def has_timers(self) -> bool:
+        return bool(self._pids_with_timers)
 
     @property
     def stalled_count_after_failure(self) -> int:
@@ -69,4 +75,5 @@ class Steps:
         if self._allow_rollback:
             self.high_water_mark = max(self.last.values(), default=self.high_water_mark)
         self.last, self._pids_with_timers, self._has_advanced = {}, set(), False
+        self.has_renewed_timer = False
         return self._stalled_count

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import cache
 from math import inf
 from signal import SIGTERM
 from uuid import uuid4
@@ -127,7 +128,7 @@ class FactCollector:
         is_last, versions = False, dict[str, str]()
         while not is_last:
             is_last = self._closing.wait(POLL_S)
-            versions = versions or _own_version()
+            versions = versions or {"ProcGuard": own_release()}
             for server in self._servers():
                 versions = versions | {clipped(name): clipped(each) for name, each in server.versions.items()}
                 self._training = server.training or self._training
@@ -213,8 +214,9 @@ def script_name(plan: JobPlan) -> str:
     return clipped(getattr(entrypoint, "__qualname__", ""))
 
 
-def _own_version() -> dict[str, str]:
+@cache
+def own_release() -> str:
     try:
-        return {"ProcGuard": procguard.__version__}
+        return str(procguard.__version__)
     except (ImportError, OSError):  # it runs from a source tree
-        return {"ProcGuard": "unknown"}
+        return "unknown"

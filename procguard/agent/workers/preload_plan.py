@@ -39,8 +39,6 @@ class NodeImports(Struct, frozen=True):
     """The variables that the agent set for the worker."""
     key: str = ""
     """Identifies the job and its command."""
-    is_cold: bool = False
-    """Whether a warm attempt has failed, so that the job stays cold."""
     final: EnvChanges = {}
     """The environment variables that the script had changed by the time it trained."""
 

@@ -57,7 +57,6 @@ class Standby:
     Attributes:
         duty: set by the agent's thread.
         has_forked: whether any worker of the current attempt is warm.
-        is_job_cold: whether this spare has learned that the job has turned warm restarts off.
     """
 
     def __init__(
@@ -69,7 +68,7 @@ class Standby:
         is_default: bool = False,
     ) -> None:
         self.duty = Duty.PAUSE if is_default else Duty.IMPORT
-        self.has_forked = self.is_job_cold = False
+        self.has_forked = False
         self._is_default, self._level = is_default, logging.INFO if is_default else logging.WARNING
         self._command, self._packages, self._environment = command, packages, environment
         self._hook: WorkerHook | None = None
@@ -174,7 +173,7 @@ class Standby:
             if starts := self._starts:
                 with self._lock:
                     self._end_borrowing(starts[0])
-            if self.duty in (Duty.RELEASE, Duty.STAY_COLD):
+            if self.duty is Duty.RELEASE:
                 self._release()
             if self.duty is not Duty.IMPORT:
                 continue
@@ -209,8 +208,6 @@ class Standby:
         with self._lock:
             self._discard("no memory was spare for a standby")
             self._needs_preload = True
-        if self.duty is Duty.STAY_COLD:
-            self._publish(NodeImports([], [], [], [], {}, is_cold=True))
 
     def _publish(self, imports: NodeImports) -> None:
         if self._shared and self._starts:
@@ -218,9 +215,8 @@ class Standby:
 
     def _borrow(self) -> None:
         nodes = self._shared.nodes if self._shared else {}
-        self.is_job_cold = any(node.is_cold for node in nodes.values())
         was_killed = self._needs_preload or (self._process is not None and self._process.has_exited)
-        if self.is_job_cold or len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
+        if len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
             return
         with self._lock:
             # Start over, because variables can appear to differ while some nodes are still importing.
@@ -285,7 +281,7 @@ class Standby:
             self._warn(f"later imports are not preloaded, because {patch.text}")
 
     def _should_rest(self, is_cpu_busy: bool) -> bool:
-        if self.duty in (Duty.RELEASE, Duty.STAY_COLD):
+        if self.duty is Duty.RELEASE:
             raise InterruptedError("it was released")
         has_workers = bool(self._starts)
         return (

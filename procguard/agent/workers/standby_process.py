@@ -19,6 +19,7 @@ from typing import Any
 from procguard import hook
 from procguard.agent.workers.warm_policy import rest_s
 from procguard.hook import channel
+from procguard.hook.standby import PROCESS_NAME
 from procguard.process.records import KEY_LENGTH
 from procguard.process.spawn import MainProcess, environment_of
 from procguard.system.fork_lock import fork_lock
@@ -73,14 +74,22 @@ class StandbyProcess:
             if answer.poll(SLICE_S * 1000):
                 return self._receive()
             busy_until = time.monotonic() + rest_s(SLICE_S, self._waited_s() - waited_s)
-            if should_rest(time.monotonic() < busy_until):
-                self._signal(signal.SIGSTOP)
+            if should_rest(time.monotonic() < busy_until) and self._exits_with_launcher():
+                # Not its group: if the launcher were killed, nothing would end or resume a suspended child.
+                self._process.send_signal(signal.SIGSTOP)
                 while not self._killed.wait(SLICE_S) and should_rest(time.monotonic() < busy_until):
                     pass
                 self._signal(signal.SIGCONT)
             if self._killed.is_set():
                 raise ConnectionError("it was stopped")
         raise TimeoutError(f"it did not finish within {IMPORT_TIMEOUT_S:.0f} s")
+
+    def _exits_with_launcher(self) -> bool:
+        """Return whether the standby has set its parent-death signal, after which it takes its name."""
+        try:
+            return Path(f"/proc/{self.pid}/comm").read_bytes().strip() == PROCESS_NAME
+        except OSError:
+            return False
 
     def _waited_s(self) -> float:
         """Return the time spent waiting for a CPU. If the kernel does not count it, all time counts."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -16,6 +15,7 @@ from procguard.agent.workers.warm_policy import Facts, WarmPolicy
 from procguard.process.spawn import Forker, MainProcess
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.server.core import SnapshotServer
+from procguard.wire.recovery_messages import Decision
 
 
 class WarmRestarts:
@@ -25,36 +25,31 @@ class WarmRestarts:
         self.policy, self.facts = WarmPolicy(plan), Facts()
         self._standby, self._hook, self._snapshots = standby, hook, snapshots
 
-    def observe(self, *, has_stepped: bool, may_restart: bool, idle_s: float) -> None:
+    def observe(self, *, has_stepped: bool, may_restart: bool) -> None:
         policy, snapshots = self.policy, self._snapshots
         self.facts = Facts(
             has_stepped=has_stepped,
-            has_begun_resume=snapshots.has_begun_resume,
             has_snapshot=policy.has_snapshot or (has_stepped and snapshots.has_saved(has_stepped=False)),
             may_restart=may_restart,
-            idle_s=idle_s,
             spare_bytes=_spare_bytes(),
             next_buffer_bytes=snapshots.next_buffer_bytes,
             difference=self._hook.warm_difference(),
         )
-        policy.observe(self.facts, time.monotonic())
-        if self._standby.is_job_cold:
-            policy.stay_cold()
+        policy.observe(self.facts)
         self._standby.duty = policy.duty
 
     @contextmanager
-    def starting(self, starts: Sequence[WorkerStart], *, is_cold_retry: bool) -> Iterator[Forker | None]:
+    def starting(self, starts: Sequence[WorkerStart], decision: Decision) -> Iterator[Forker | None]:
         """Yield a function that forks a worker, or None for a cold start."""
         policy, standby = self.policy, self._standby
-        if is_cold_retry:
-            policy.stay_cold()
+        policy.decision = decision
         with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
             first = starts[0].environment
             if forker and policy.tries_attempts and first["RANK"] == "0" and first["WORLD_SIZE"] != "1":
                 yield partial(self._fork_with_store, forker, starts[0])
             else:
                 yield forker
-        policy.attempt_began(time.monotonic(), is_warm=standby.has_forked)
+        policy.attempt_began(is_warm=standby.has_forked)
         standby.duty = policy.duty
 
     def _fork_with_store(self, forker: Forker, first: WorkerStart, *worker: Any) -> MainProcess | None:

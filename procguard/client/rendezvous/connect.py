@@ -38,6 +38,7 @@ def connect(
     has_default_keep_alive: bool = False,
     launcher: str = "",
     host: str = "",
+    release: str = "",
     is_shared: bool = True,
     fixed_address: Address | None = None,
     may_move: bool = False,
@@ -54,7 +55,7 @@ def connect(
         lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
         address: this node's address. Default: the local address that routes to the lighthouse.
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
-        launcher, host: see ``NodeOffer``.
+        launcher, host, release: see ``NodeOffer``.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
         fixed_address: where node 0 starts the lighthouse. Until that moves, its host is ``MASTER_ADDR``.
         may_move: whether another node can take over a lighthouse that is not shared.
@@ -102,6 +103,7 @@ def connect(
         has_default_keep_alive=has_default_keep_alive,
         launcher=launcher,
         host=host,
+        release=release,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     if settings.keys and not is_shared:

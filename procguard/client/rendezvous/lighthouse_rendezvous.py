@@ -16,7 +16,7 @@ from typing import NamedTuple
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.rendezvous.rounds import Node, Round, check_master_reachable
+from procguard.client.rendezvous.rounds import Node, Round, check_master_reachable, describe_releases
 from procguard.client.rendezvous.session import SILENCE_TIMEOUT_S, NodeSession, describe_wait
 from procguard.client.rendezvous.session_thread import EvictionObserver, SessionThread
 from procguard.env import Address
@@ -31,6 +31,7 @@ from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, clipped
+from procguard.wire.recovery_messages import AttemptReport
 from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
     CancelCause,
@@ -89,6 +90,7 @@ class NodeOptions(NamedTuple):
     has_default_keep_alive: bool = False
     launcher: str = ""
     host: str = ""
+    release: str = ""
 
 
 class LighthouseRendezvous:
@@ -164,7 +166,10 @@ class LighthouseRendezvous:
                         self._changed.wait(POLL_INTERVAL_S)
                 if self._session.assignment is not None:
                     joined = _round_for_node(self._options.name, self._session.assignment)
-                    joined = joined._replace(absences=tuple(self._session.absences.items()))
+                    joined = joined._replace(
+                        absences=tuple(self._session.absences.items()),
+                        release_mismatch=self._release_mismatch(self._session.assignment),
+                    )
                     self._count_round(joined.number)
                     fixed_host, has_node_0 = self._fixed_host(), not joined.nodes[0].node_rank
                     if fixed_host and has_node_0:
@@ -226,6 +231,10 @@ class LighthouseRendezvous:
         """Name where this round's failure began. Call it before ``workers_failed`` or ``join``."""
         with self._changed:
             self._session.record_origin(origin)
+
+    def record_attempt(self, report: AttemptReport) -> None:
+        with self._changed:
+            self._session.record_attempt(report)
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
         with self._changed:
@@ -375,6 +384,13 @@ class LighthouseRendezvous:
         continues = self._trained_rounds and number == self._last_round + 1
         self._last_round, self._trained_rounds = number, self._trained_rounds + 1 if continues else 0
 
+    def _release_mismatch(self, formed: rendezvous_messages.RoundAssignment) -> str:
+        releases = {node.name: node.offer.release for node in formed.nodes}
+        # An earlier lighthouse drops all versions. That points to a node only if a launcher hosts it.
+        if not releases[self.name] and self._options.launcher:
+            releases = {self.name: self._options.release, "the node that hosts the lighthouse": ""}
+        return describe_releases(releases)
+
     def _fixed_host(self) -> str:
         """Return node 0's host from the command line. After a takeover, a new node 0 may be anywhere."""
         fixed = self._options.fixed_address
@@ -411,6 +427,7 @@ class LighthouseRendezvous:
             options.has_default_keep_alive,
             options.launcher,
             options.host,
+            release=options.release,
         )
 
     def _rejoin_if_evicted(self) -> None:
@@ -492,4 +509,5 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
         senior_rank=seniority.index(max(seniority)),
         reconnected=tuple(n.name for n in formed.nodes if n.offer.last_round == 0 and n.offer.trained_rounds),
         has_former_spare=any(n.offer.was_spare for n in formed.nodes),
+        decision=formed.decision,
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from procguard.wire.recovery_messages import AttemptReport, Decision
 from procguard.wire.rendezvous_messages import CancelCause, CancelKind
 
 
@@ -50,6 +51,10 @@ class Round(NamedTuple):
     """The new nodes that were evicted while they trained, although their launchers kept running."""
     has_former_spare: bool = False
     """If set, the job has had an earlier round, even if a new lighthouse counts from 1 again."""
+    decision: Decision | None = None
+    """How to run this attempt. None with replicas, and from a rendezvous that leaves it to the launcher."""
+    release_mismatch: str = ""
+    """Names the versions of ProcGuard, if the nodes have different ones."""
 
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""
@@ -84,6 +89,25 @@ class PlannedRestarts(Protocol):
     def cancel_purpose(self) -> str:
         """Return the purpose for which the current round was ended, or "". Never blocks or raises."""
         ...
+
+
+@runtime_checkable
+class SharedDecisions(Protocol):
+    """A rendezvous that applies the recovery policy to the reports of all nodes."""
+
+    def record_attempt(self, report: AttemptReport) -> None:
+        """Call before ``join``, whose ``Round`` then has the decision. Never blocks or raises."""
+        ...
+
+
+def describe_releases(releases: Mapping[str, str]) -> str:
+    """Given each node's version, name one node per version. Return "" if all are equal."""
+    examples = {release: name for name, release in releases.items()}
+    if len(examples) <= 1:
+        return ""
+    unknown = "1.0.0rc1 or earlier (it sends no version)"
+    parts = [f"{name} runs ProcGuard {release or unknown}" for release, name in examples.items()]
+    return f"{', but '.join(parts)}. Install the same version on all nodes"
 
 
 class Rendezvous(Protocol):

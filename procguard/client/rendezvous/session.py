@@ -16,6 +16,7 @@ from procguard.client.membership.session import RETRY_DELAY_MIN_S, Reconnect, Re
 from procguard.wire.legacy import cancel_cause_of
 from procguard.wire.messages import Cause, HelloWanted, Incarnation, Rejected, Rejoin
 from procguard.wire.protocol import Message
+from procguard.wire.recovery_messages import AttemptReport
 from procguard.wire.rendezvous_messages import (
     CancelCause,
     CancelKind,
@@ -109,6 +110,10 @@ class NodeSession:
     def record_origin(self, origin: FailureOrigin) -> None:
         """The next change carries it, which is the failure or the request for a round."""
         self._report = self._report._replace(origin=self._report.origin or origin)
+
+    def record_attempt(self, attempt: AttemptReport) -> None:
+        """The next request for a round carries it."""
+        self._report = self._report._replace(attempt=attempt)
 
     def handed_over(self, now: float) -> None:
         if self._report.offer is not None:  # otherwise, a round has needed this node after all

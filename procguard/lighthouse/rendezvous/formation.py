@@ -56,8 +56,12 @@ def decide(
     is_first = all(candidate.last_rank is None for candidate in ready)
     if is_first and have < limits.max_nodes and limits.last_call_s > 0 and not wait_expired:
         return RoundWaiting(RoundReason.LAST_CALL, have, limits.max_nodes, ())
-    incumbents_first = sorted(ready, key=lambda node: (node.last_rank is None, _rank_or_inf(node.node_rank)))
-    return assign_ranks(incumbents_first[: limits.max_nodes])
+    return assign_ranks(by_precedence(ready)[: limits.max_nodes])
+
+
+def by_precedence(nodes: Sequence[Candidate]) -> list[Candidate]:
+    """Put the nodes of the previous round first, and then those that have requested a rank."""
+    return sorted(nodes, key=lambda node: (node.last_rank is None, _rank_or_inf(node.node_rank)))
 
 
 def wait_timeout_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:

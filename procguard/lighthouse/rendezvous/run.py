@@ -14,16 +14,21 @@ from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
-from procguard.lighthouse.rendezvous.bad_nodes import BadNodes
-from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
+from procguard.lighthouse.recovery import policy
+from procguard.lighthouse.recovery.nodes import Cluster
+from procguard.lighthouse.rendezvous.formation import Candidate, by_precedence, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.store import Store
-from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection
+from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection, clipped
+from procguard.wire.recovery_messages import AttemptReport, Decision
 from procguard.wire.rendezvous_messages import (
+    COLD_RETRY,
     DRAIN,
     Absence,
     CancelCause,
     CancelKind,
+    Exclusion,
+    FailureOrigin,
     Finish,
     NodeHistory,
     NodeOffer,
@@ -53,6 +58,7 @@ class LiveNode(NamedTuple):
 
 class Node:
     __slots__ = (
+        "attempt",
         "can_restart",
         "has_handed_over",
         "host",
@@ -75,6 +81,7 @@ class Node:
         """False once the node's torchrun agent is in its exit barrier, where it cannot restart workers."""
         self.offer: NodeOffer | None = None
         """The node's request to join the next round."""
+        self.attempt: AttemptReport | None = None
         self.step = 0
         self.mirrored_step: int | None = None
         self.is_mirror_saved = self.has_handed_over = False
@@ -119,7 +126,11 @@ class Run:
         self.store = Store(0)
         self.notes = Notes()
         """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
-        self._bad_nodes = BadNodes()
+        self._history = NodeHistory()
+        self._excluded: tuple[Exclusion, ...] = ()
+        """The nodes that this round has left out, or that the next one is about to."""
+        self._origin: FailureOrigin | None = None
+        self._ran_s = 0.0
         self._running_since: float | None = None
         self._highest_round_number = 0
         """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
@@ -164,7 +175,7 @@ class Run:
         self._highest_round_number = max(self._highest_round_number, report.round)
         is_in_round = self._rank_of(name, node) is not None
         if report.origin and self._is_about_round(name, node, report):
-            self._bad_nodes.record_origin(report.origin)
+            self._record_origin(report.origin)
         if report.purpose and self._is_about_round(name, node, report):
             self._restart_for(report.purpose, f"{name} requested a {report.purpose}", name)
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
@@ -180,7 +191,17 @@ class Run:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
             self.limits, node.host = report.offer.limits, report.offer.host
+            node.attempt = report.attempt
             self.nodes[name] = self.nodes.pop(name)  # move the node to the end of the arrival order
+
+    def _record_origin(self, origin: FailureOrigin) -> None:
+        """Keep the first node that is named, and all links. A probe is better evidence than a diagnosis."""
+        members = {name for name, _ in self._ranks}
+        known = self._origin.links if self._origin else ()
+        if links := [link for link in origin.links if len(members.intersection(link)) == len(link)]:
+            self._origin = FailureOrigin(links=tuple(dict.fromkeys((*known, *links))))
+        elif self._origin is None and origin.node in members:
+            self._origin = origin._replace(links=())
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
         is_in_round = self._rank_of(name, node) is not None
@@ -197,7 +218,10 @@ class Run:
     def _begin_round(self, round: RoundAssignment) -> None:
         self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
         self._cancel_cause, self._purpose = CancelCause(), ""
-        self._bad_nodes, self._running_since = BadNodes(round), None
+        self._history = round.history or NodeHistory()
+        self._excluded = self._history.excluded
+        self._origin = self._running_since = None
+        self._ran_s = 0.0
         self.finished.clear()
         self._absences.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
@@ -230,11 +254,16 @@ class Run:
         self.cancel_round(reason, node=node)
 
     @property
+    def _can_exclude(self) -> bool:
+        """Whether all nodes of the round can hand over their ranks."""
+        return self.round is None or all(node.offer.host for node in self.round.nodes)
+
+    @property
     def drain_obstacle(self) -> str:
         """Why no node of the current round can be drained, or an empty string."""
         if self.limits is None or self.cancel_reason or self.finished or self.end is not RunEnd.OPEN:
             return "the workers are restarting or finishing"
-        if not self._bad_nodes.is_supported:
+        if not self._can_exclude:
             return "not all nodes run a procguard-run that supports it; send SIGTERM to its launcher instead"
         if len(self._ranks) + len(self._spares()) <= self.limits.min_nodes:
             return (
@@ -246,7 +275,8 @@ class Run:
         """Restart the workers without this node after their current step, unless there is an obstacle."""
         node = self.nodes.get(name)
         if node and self._rank_of(name, node) is not None and not self.drain_obstacle:
-            self._bad_nodes.drain(name, reason)
+            drained = Exclusion(name, clipped(f"it was drained ({reason})"))
+            self._history = self._history._replace(drained=(*self._history.drained, drained))
             self._restart_for(DRAIN, f"{name} is being drained", name)
 
     def record_time(self, now: float) -> None:
@@ -254,7 +284,7 @@ class Run:
         if not self.cancel_reason and self._running_since is None:
             self._running_since = now
         elif self.cancel_reason and self._running_since is not None:
-            self._bad_nodes.ran_s, self._running_since = now - self._running_since, None
+            self._ran_s, self._running_since = now - self._running_since, None
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
@@ -298,10 +328,11 @@ class Run:
             self.cancel_round(f"{joining[0]} is waiting to join")
 
     def _spares(self) -> list[str]:
+        excluded = {exclusion.node for exclusion in self._excluded}
         return [
             name
             for name, node in self.nodes.items()
-            if node.offer and self._rank_of(name, node) is None and not self._bad_nodes.is_excluded(name)
+            if node.offer and self._rank_of(name, node) is None and name not in excluded
         ]
 
     def _cancel_without(self, name: str, cause: Cause | None) -> None:
@@ -339,17 +370,27 @@ class Run:
         if self.round is not None and not self.cancel_reason:
             self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
             return self.waiting
-        outcome, history = self._choose_nodes(live, requesting, self.limits, wait_expired=wait_expired)
-        if isinstance(outcome, RoundWaiting):
-            self.waiting = outcome
-            return outcome
+        chosen = self._choose_nodes(live, requesting, self.limits, wait_expired=wait_expired)
+        if isinstance(chosen, RoundWaiting):
+            self.waiting = chosen
+            return chosen
+        outcome, history = chosen.placement
+        follows_policy = any(self.nodes[name].attempt for name in outcome)
         nodes = tuple(
             [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
         )
         self.restart_count += bool(self.failure)
         round_id = RoundId(epoch, self._highest_round_number + 1)
         absences = tuple(self._absences.values())
-        formed = RoundAssignment(round_id, self.restart_count, nodes, self._purpose, history, absences)
+        formed = RoundAssignment(
+            round_id,
+            self.restart_count,
+            nodes,
+            self._purpose,
+            None if history == NodeHistory() else history,
+            absences,
+            chosen.decision if follows_policy else None,
+        )
         self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
@@ -364,27 +405,54 @@ class Run:
         limits: RunLimits,
         *,
         wait_expired: bool,
-    ) -> tuple[tuple[str, ...] | RoundWaiting, NodeHistory | None]:
+    ) -> policy.NextAttempt | RoundWaiting:
+        """Return the next attempt with its nodes in rank order, or why it has to wait."""
         candidates = [
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
             for name, offer in requesting.items()
         ]
         outcome = decide(candidates, self._absent(live, requesting), limits, wait_expired=wait_expired)
         if isinstance(outcome, RoundWaiting):
-            return outcome, None
-        bad, hosts = self._bad_nodes, {name: node.host or name for name, node in self.nodes.items()}
-        ready = {each.name: hosts[each.name] for each in candidates if not each.suspect}
-        planned = bad.plan(ready, limits.min_nodes, has_failed=bool(self.failure))
-        bad.excluded = planned.excluded
-        if planned.excluded:
-            # A node that leaves may hold the only copy of its ranks' newest snapshot.
-            leaving = [
-                each.name for each in candidates if bad.is_excluded(each.name) and each.last_rank is not None
-            ]
-            awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
-            wanted = [each for each in candidates if not bad.is_excluded(each.name)]
-            outcome = decide(wanted, awaited, limits._replace(last_call_s=0.0), wait_expired=wait_expired)
-        return outcome, None if isinstance(outcome, RoundWaiting) else bad.conclude(planned, outcome, hosts)
+            return outcome
+        ready = [candidate for candidate in by_precedence(candidates) if not candidate.suspect]
+        chosen = self._apply_policy([candidate.name for candidate in ready], requesting, limits)
+        self._excluded = chosen.placement.history.excluded
+        # A node that leaves may hold the only copy of its ranks' newest snapshot.
+        leaving = [name for name, _ in self._excluded if self._rank_of(name, self.nodes[name]) is not None]
+        awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
+        names = set(chosen.placement.nodes)
+        wanted = [candidate for candidate in ready if candidate.name in names]
+        outcome = decide(wanted, awaited, limits._replace(last_call_s=0.0), wait_expired=wait_expired)
+        if isinstance(outcome, RoundWaiting):
+            return outcome
+        return chosen._replace(placement=chosen.placement._replace(nodes=outcome))
+
+    def _apply_policy(
+        self, ready: list[str], offers: Mapping[str, NodeOffer], limits: RunLimits
+    ) -> policy.NextAttempt:
+        present = {(name, self.nodes[name].incarnation) for name in ready}
+        members = [name for name, incarnation in self._ranks if (name, incarnation) in present]
+        releases = {offers[name].release for name in members}
+        cluster = Cluster(
+            hosts={name: node.host or name for name, node in self.nodes.items()},
+            ready=sorted(ready, key=lambda name: offers[name].release not in releases),
+            members=members,
+            min_nodes=limits.min_nodes,
+            max_nodes=limits.max_nodes,
+            can_exclude=self._can_exclude,
+        )
+        attempt = policy.Attempt(
+            decision=(self.round.decision if self.round else None) or Decision(),
+            reports={name: report for name in members if (report := self.nodes[name].attempt)},
+            restart_count=self.restart_count,
+            has_failed=bool(self.failure),
+            has_failed_warm=self._purpose == COLD_RETRY,
+            origin=self._origin,
+            node_history=self._history,
+            ran_s=self._ran_s,
+            is_decision_shared=all(self.nodes[name].attempt for name in ready),
+        )
+        return policy.decide(attempt, cluster)
 
     def is_abandoned(self, live: Mapping[str, LiveNode]) -> bool:
         """Return whether all nodes are gone, so that another run can reuse the ID."""
@@ -409,7 +477,7 @@ class Run:
             self.waiting,
             self._cancel_cause,
             self._purpose,
-            self._bad_nodes.excluded,
+            self._excluded,
             tuple(self._absences.values())[:STATUS_ABSENCES_MAX],
         )
 

@@ -46,6 +46,8 @@ class LaunchConsole:
         """Set before ``recorder``, if the job has one."""
         self.on_report_finished: Callable[[Recorder | None, Outcome], None] = lambda recorder, outcome: None
         self.idle_s = 0.0
+        self.is_pausing = False
+        """Whether the job has its nodes, and waits before it restarts the workers."""
         self.is_stopped = False
         """Whether the job or this node was stopped on request."""
         self.has_left = False

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from zlib import crc32
+
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
 from procguard.report.console.wording import counted, format_goodput, sentences
 from procguard.report.journal import STALL_STEPS
@@ -20,6 +23,8 @@ _EVENTS = {
     "stall": ("job_stalled", "job_stalled"),
 }
 """The event for each kind of incident, without and with replicas."""
+HARMLESS_TOPICS = ("nodes", "stragglers")
+"""These warnings cost only time. All others endanger the job's result."""
 
 
 class Alerts:
@@ -56,6 +61,23 @@ class Alerts:
             incidents.append(_stall(account, attempt, "training has stopped, and the job waits for nodes"))
         alerts = [_incident_alert(account, each) for each in incidents]
         return [*alerts, _end_alert(account)] if account.has_ended else alerts
+
+
+def risk_alerts(account: Account, warnings: Mapping[str, str]) -> list[Alert]:
+    """Return an alert for each current danger to the job's result. ``warnings`` are by topic."""
+    risks = {topic: text for topic, text in warnings.items() if topic not in HARMLESS_TOPICS}
+    if account.is_checkpoint_failing:
+        step = account.checkpoint_step
+        newest = "the job has none" if step is None else f"the newest is that of step {step}"
+        risks["failing checkpoints"] = f"Checkpoints cannot be written, and {newest}."
+    alerts = []
+    for topic, text in risks.items():
+        # The first sentence states the problem. Later ones have details that may still change.
+        identity = ascii((topic, text.partition(". ")[0].rstrip(".")))
+        key = f"risk/{crc32(identity.encode()):08x}"
+        line = clipped(sentences(f"Job {account.job_id}{_at_step(account.step)}: {text}"))
+        alerts.append(Alert(key, "job_at_risk", line, account.job_id, account.step, account.failures))
+    return alerts
 
 
 def lacks_steps(account: Account) -> bool:

@@ -20,7 +20,7 @@ from procguard.errors import ConfigError
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
-from procguard.report.live.alerts import Alerts, lacks_steps, unreachable_alert
+from procguard.report.live.alerts import Alerts, lacks_steps, risk_alerts, unreachable_alert
 from procguard.report.live.settings import Monitoring
 from procguard.report.record import LaunchRecord, Outcome
 from procguard.report.recorder import Recorder
@@ -164,17 +164,14 @@ class Publisher:
         while self._postponed and (account.has_ended or not (is_down or self._is_cut_off)):
             self._posted.pop(self._postponed.pop(), None)
         is_leaving = self._console.is_stopped or self._finished.is_set()
-        alerts = [
-            each
-            for each in self._alerts.due(
-                account,
-                time.monotonic(),
-                record.attempt,
-                is_leaving=is_leaving,
-                has_workers=bool(record.members),
-            )
-            if each.key not in self._delivered and each.key not in self._posted
-        ]
+        due = risk_alerts(account, record.warnings) + self._alerts.due(
+            account,
+            time.monotonic(),
+            record.attempt,
+            is_leaving=is_leaving,
+            has_workers=bool(record.members) or self._console.is_pausing,
+        )
+        alerts = [each for each in due if each.key not in self._delivered and each.key not in self._posted]
         receipt = None
         if self._has_arbiter and not posts_unasked:
             standing = Standing.WRITER if self._is_writer else Standing(bool(record.feeds))

@@ -45,6 +45,7 @@ class SnapshotClient:
     Attributes:
         node: an ID that is the same for all clients of one server.
         has_mirrors: whether the server can mirror snapshots.
+        has_buffers, retries_nan: see ``Greeting``.
     """
 
     def __init__(self, path: str) -> None:
@@ -55,6 +56,8 @@ class SnapshotClient:
             self._socket.close()
             raise ConnectionError(str(error)) from None
         self.node, self.has_mirrors = greeting.node, greeting.mirrors
+        self.has_buffers = greeting.has_buffers
+        self.retries_nan = greeting.retries_nan
         self._can_restart, self._obstacles = greeting.restarts, SimpleQueue[str]()
 
     def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
@@ -89,6 +92,12 @@ class SnapshotClient:
     def announce_finish(self, step: int) -> None:
         """Have the launcher make the job's last checkpoint readable by ``dcp.load`` before it exits."""
         self._update(WorkerUpdate(finished=step))
+
+    def announce_resume(self) -> None:
+        self._update(WorkerUpdate(resumed=True))
+
+    def announce_repeated_nan(self, rank: int, *, has_nan_gradients: bool) -> None:
+        self._update(WorkerUpdate(nan_gradients=(rank, has_nan_gradients)))
 
     def announce_early_exit(self) -> None:
         self._update(WorkerUpdate(left_early=True))

@@ -18,6 +18,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from uuid import uuid4
 
+from msgspec.structs import replace
+
 from procguard.env import DIRECTORY_REPORT
 from procguard.errors import ProtocolError, UsageError
 from procguard.snapshots import channel
@@ -43,6 +45,8 @@ class SnapshotServer:
         warnings: the workers' latest warning on each topic. It is empty once they have withdrawn it.
         versions: those of the workers' Python and frameworks, by name.
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
+        has_request: whether a worker has named its directory since ``begin_attempt``.
+        nan_gradients: by rank, what the workers have sent under that name since ``begin_attempt``.
         on_restart_request: gets a worker's reason, on another thread. ``answer_restart`` must follow.
     """
 
@@ -52,12 +56,16 @@ class SnapshotServer:
         self.versions: dict[str, str] = {}
         self.has_begun_resume = self.is_checkpoint_failing = False
         self.on_restart_request: Callable[[str], None] | None = None
+        self.has_request = False
+        self.nan_gradients: dict[int, bool] = {}
+        self._has_resumed = False
         self._requesters = deque[socket.socket]()
         self._store = SnapshotStore()
         self._worker_writes = WorkerWrites(shutdown_timeout_s)
         self._writer = SnapshotWriter(self._store, self._worker_writes)
         self._peaks: MemoryPeaks | None = None
         self._node = uuid4().hex
+        self._greeting = Greeting(channel.PROTOCOL, self._node, mirrors=True)
         self._connections: set[socket.socket] = set()
         self._report = DIRECTORY_REPORT.read(os.environ)
         """The file in which the launcher expects the checkpoint directory. None once it is written."""
@@ -110,7 +118,25 @@ class SnapshotServer:
 
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
-        return self._store.has_saved(has_stepped=has_stepped)
+        return self._has_resumed or self._store.has_saved(has_stepped=has_stepped)
+
+    def begin_attempt(self, *, has_buffers: bool, retries_nan: bool) -> None:
+        """Set what the next workers are told. See ``Greeting``."""
+        self._greeting = replace(self._greeting, has_buffers=has_buffers, retries_nan=retries_nan)
+        self.has_request = False
+        self.nan_gradients = {}
+
+    def set_trust(self, *, is_trusted: bool) -> bool:
+        """See ``SnapshotStore``. Call it only while no workers run."""
+        return self._store.set_trust(is_trusted=is_trusted)
+
+    def save_between_attempts(self, *, frees_memory: bool) -> None:
+        """Start writing the newest snapshot. Start the next workers once ``is_saving`` is false."""
+        self._writer.save_between_attempts(frees_memory=frees_memory)
+
+    @property
+    def is_saving(self) -> bool:
+        return self._writer.is_saving
 
     def measure_memory(self, pids: Callable[[], Collection[int]]) -> None:
         """Call whenever workers start. Another thread calls ``pids`` to get the running workers."""
@@ -189,9 +215,7 @@ class SnapshotServer:
         with connection, logging_bugs():
             try:
                 restarts = self.on_restart_request is not None
-                messages.send(
-                    connection, Greeting(channel.PROTOCOL, self._node, mirrors=True, restarts=restarts)
-                )
+                messages.send(connection, replace(self._greeting, restarts=restarts))
                 self._serve_request(connection, messages.receive(connection, Request))
             except ConnectionError:
                 pass  # the worker has exited, or has closed its client
@@ -200,6 +224,7 @@ class SnapshotServer:
         self._connections.discard(connection)
 
     def _serve_request(self, connection: socket.socket, request: Request) -> None:
+        self.has_request = True
         self._report_directory(request.directory)
         self.versions = request.versions or self.versions
         path = locate(request.directory)
@@ -252,6 +277,15 @@ class SnapshotServer:
             self._writer.record_finish(path, update.finished)
         elif update.left_early:
             self._writer.record_early_exit(path)
+        else:
+            self._record_status(update)
+
+    def _record_status(self, update: WorkerUpdate) -> None:
+        if update.resumed:
+            self._has_resumed = True
+        elif update.nan_gradients is not None:
+            rank, is_nan = update.nan_gradients
+            self.nan_gradients[rank] = is_nan
         elif update.writing:
             self._worker_writes.record_progress()
         elif update.write_s is not None:

@@ -42,6 +42,10 @@ class Greeting(Struct, frozen=True, omit_defaults=True):
     """Whether the server can mirror snapshots."""
     restarts: bool = False
     """Whether it answers ``WorkerUpdate.restart_for``."""
+    has_buffers: bool = True
+    """False if the workers must keep no snapshots, because memory has run out."""
+    retries_nan: bool = False
+    """Whether to ask for another restart if a NaN returns in the repeated steps."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
@@ -86,6 +90,10 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """How long the worker needs for its part of a checkpoint, as measured by the one that it has written."""
     write_failing: bool | None = None
     """Whether the worker's last write of a checkpoint failed or is stalled."""
+    resumed: bool = False
+    """The worker has loaded a saved state."""
+    nan_gradients: tuple[Annotated[int, Meta(ge=0, le=1 << 32)], bool] | None = None
+    """A repeated step has spoiled the weights again: the rank, and whether its own gradients were NaN."""
 
 
 class ServerUpdate(Struct, frozen=True, omit_defaults=True):

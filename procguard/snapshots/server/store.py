@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from procguard.snapshots.mirrors.service import MirrorService
-from procguard.snapshots.slots import SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
+from procguard.snapshots.slots import RESUMES_MAX, SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
 from procguard.snapshots.storage.locations import Location
 
 
@@ -115,6 +115,14 @@ class SnapshotStore:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
         with self._lock:
             return any(has_stepped or snapshots_in(slots) for slots in self._slots.values() if slots)
+
+    def set_trust(self, *, is_trusted: bool) -> bool:
+        """Decide whether to keep using a snapshot that was loaded, but led to no step. Return if one was."""
+        with self._lock:
+            resumed = [slot for slots in self._slots.values() for slot in slots if slot.resumes]
+            for slot in resumed:
+                slot.resumes = 1 if is_trusted else RESUMES_MAX
+        return bool(resumed)
 
     def record_restart(self) -> None:
         self._in_use = set()

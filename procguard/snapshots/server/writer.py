@@ -78,6 +78,19 @@ class SnapshotWriter:
                 canceled = self._cancel_event = threading.Event()
                 self._start(self._save, canceled, bool(lost))
 
+    def save_between_attempts(self, *, frees_memory: bool) -> None:
+        """Like ``save``, but without a delay. With ``frees_memory``, free the snapshots that are on disk."""
+        self.cancel_save(keep_lost=True)
+        self._record_progress()
+        with self._lock:
+            canceled = self._cancel_event = threading.Event()
+            self._start(self._save_between_attempts, canceled, frees_memory)
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether ``save_between_attempts`` has neither finished nor stalled."""
+        return self._cancel_event is not None and time.monotonic() - self._progress_at < STALL_S
+
     def cancel_save(self, *, keep_lost: bool = False) -> None:
         """Stop the write that ``save`` has started, and forget the lost ranks unless ``keep_lost``."""
         with self._lock:
@@ -121,6 +134,22 @@ class SnapshotWriter:
                     self._write_mirrored(directory, mirrored, check_canceled)
                 else:
                     self._write_newest(directory, Handover(directory), check_canceled, defers=True)
+        self._end_save(canceled)
+
+    def _save_between_attempts(self, canceled: threading.Event, frees_memory: bool) -> None:
+        def on_progress() -> None:
+            if canceled.is_set():
+                raise _Canceled
+            self._record_progress()
+
+        for directory in self._directories():
+            with _reporting_errors(directory):
+                self._write_newest(directory, Handover(directory), on_progress)
+                if frees_memory and not self._unsaved(directory) and not canceled.is_set():
+                    self._store.release_if_unused(directory.path)
+        self._end_save(canceled)
+
+    def _end_save(self, canceled: threading.Event) -> None:
         with self._lock:
             if self._cancel_event is canceled:
                 self._cancel_event = None

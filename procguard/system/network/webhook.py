@@ -22,6 +22,10 @@ PENDING_MAX = 1000
 REQUEST_TIMEOUT_S = 5.0
 RETRY_DELAYS_S = (1.0, 5.0)
 CLOSE_TIMEOUT_S = 1.0
+HEADERS = {"Content-Type": "application/json", "User-Agent": "ProcGuard"}
+"""Discord rejects the default agent of urllib."""
+CONTENT_CHARS_MAX = 1_900
+"""Discord rejects a message of more than 2,000 characters."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,10 +62,13 @@ class Webhook:
         """Queue an event for delivery. ``on_done`` learns on another thread whether it was accepted.
 
         The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
+        Discord shows ``content``.
         """
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.
-            event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}
+            slack = {"text": html.escape(text, quote=False), "mrkdwn": False}
+            discord = {"content": text[:CONTENT_CHARS_MAX], "allowed_mentions": {"parse": []}}
+            event = {**event, **slack, **discord, "plain_text": text}
         if self._slots.acquire(blocking=False):
             self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode(), on_done))
             return
@@ -99,7 +106,7 @@ class Webhook:
 
     def _post(self, body: bytes) -> str:
         """POST ``body``. Return an error message, or "" on success."""
-        request = urllib.request.Request(self._url, body, {"Content-Type": "application/json"})
+        request = urllib.request.Request(self._url, body, HEADERS)
         try:
             urllib.request.build_opener(_NoRedirect).open(request, timeout=REQUEST_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:

@@ -90,7 +90,7 @@ class BufferPool:
         step = resumed.reader.part.step if resumed and resumed.slot else -1
         not_newer = [each for each in snapshots_in(memory.slots) if each.step <= step]
         kept = mirroring.find_mirrored(not_newer, mirrors)
-        is_wanted = is_only_replica and self._options.num_buffers(survives_restart=True) > 1
+        is_wanted = is_only_replica and self._num_buffers(resumed) > 1
         if not mirroring.pair(memory.session, kept, is_wanted=is_wanted):
             return None
         self.mirroring = mirroring
@@ -100,9 +100,11 @@ class BufferPool:
     def start(self, resumed: Resumed | None, mirrored: Buffer | None, checkpoint_age_s: float) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
         survives_restart = self._memory.link is not None
+        if resumed is not None and self._memory.link is not None:
+            self._memory.link.announce_resume()
         importance = [(each.slot is self._resumed_slot, each is mirrored) for each in self.buffers]
         order = sorted(range(len(self.buffers)), key=importance.__getitem__)
-        num_unused = len(order) - self._options.num_buffers(survives_restart)
+        num_unused = len(order) - self._num_buffers(resumed)
         for index in order[:num_unused]:
             self.buffers[index].release()
         if resumed is not None and resumed.slot is not None and num_unused < len(order):
@@ -173,6 +175,14 @@ class BufferPool:
             self.mirroring.drop()
         for buffer in self.buffers:
             buffer.release()
+
+    def _num_buffers(self, resumed: Resumed | None) -> int:
+        link = self._memory.link
+        wanted = self._options.num_buffers(survives_restart=link is not None)
+        if link is None or link.has_buffers:
+            return wanted
+        # The launcher has left this snapshot in memory because it could not write it, so it is the only copy.
+        return min(wanted, 1) if resumed is not None and resumed.slot is not None else 0
 
     def _release_unused(self) -> None:
         kept = [self.buffers[index] for index in self.schedule.buffers]

@@ -1,8 +1,8 @@
 """Decides what one rank does when its weights become NaN. Does no I/O.
 
 The script gets a few steps to repair the weights itself. Then the job goes back once, which undoes a
-transient fault. A NaN that returns in the repeated steps is the script's own, so training continues as it
-would under torchrun.
+transient fault. If the NaN returns in the repeated steps, the recovery policy may try another node.
+Otherwise, training continues as it would under torchrun.
 """
 
 from __future__ import annotations
@@ -37,12 +37,17 @@ class Continue(NamedTuple):
 class NanRules:
     """``step`` is the one that training resumes from, and ``earlier`` the stored incident.
 
+    With ``retries``, the job also goes back after a NaN that has returned.
+
     Attributes:
         accepted: set while training continues with NaN weights.
         pending: set while the script may still repair the weights. No state may be saved then.
     """
 
-    def __init__(self, step: int, earlier: Incident | None, *, starts_with_nan: bool = False) -> None:
+    def __init__(
+        self, step: int, earlier: Incident | None, *, starts_with_nan: bool = False, retries: bool = False
+    ) -> None:
+        self._retries = retries
         self._finite_step, self._earlier = step, earlier
         self.accepted: Continue | None = None
         self.pending: Incident | None = None
@@ -71,8 +76,8 @@ class NanRules:
             return GoBack(self.pending)
         incident = Incident(self._finite_step, step)
         is_new = is_sampled and self.is_suspect(step + 1)
-        if self.is_suspect(step) and not is_new:
-            return self._accept(incident, "also when it was repeated, so the script or its data is the cause")
+        if self.is_suspect(step) and not (is_new or self._retries):
+            return self._accept(incident, "also when it was repeated")
         if not has_saved_state:
             return self._accept(incident, "before the first snapshot")
         return GoBack(incident)

@@ -15,6 +15,7 @@ import torch
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.one_world.nan.gradients import OwnGradients
 from procguard.adapters.torch.one_world.nan.rules import FILE, GoBack, Incident, NanRules
 from procguard.adapters.torch.one_world.nan.scan import WeightScan
 from procguard.adapters.torch.state.job import JobState
@@ -36,7 +37,14 @@ class NanWatch:
         self._checked = step, True
         stored = ranks.gather(None if ranks.rank else self._stored())[0]
         earlier = None if stored is None else Incident(*stored)
-        self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan)
+        retries = snapshots.launcher is not None and snapshots.launcher.retries_nan
+        self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan, retries=retries)
+        self._rank = ranks.rank
+        self._gradients: OwnGradients | None = None
+        self._last_traced_step = earlier.step if earlier is not None and retries else 0
+        if step < self._last_traced_step:
+            self._gradients = OwnGradients(state.model.model, self._trained_parameters())
+        self._has_nan_gradients = False
         self._has_resumed_with_nan = self.rules.accepted is not None
         if self._has_resumed_with_nan:
             self._warn()
@@ -49,6 +57,10 @@ class NanWatch:
 
     def step_ended(self, step: int) -> None:
         self._has_saved_state |= self._snapshots.just_saved is not None
+        if step > self._last_traced_step:
+            self._stop_tracing()
+        if self._gradients is not None:
+            self._has_nan_gradients = self._gradients.take_non_finite()
         if self.rules.accepted is None:
             self._scan.sample(step)
             first = self._scan.sampled_nan()
@@ -66,6 +78,8 @@ class NanWatch:
             return self._checked[1]
         finding = self._scan.read_all()
         self._checked = step, finding.has_nan or not finding.has_new_infinity
+        if finding.has_nan or finding.has_new_infinity:
+            self._report_gradients()
         if finding.has_nan:
             first_nan = first_nan or self._scan.sampled_nan()
             self._found_nan(step, first_nan, is_last=is_last)
@@ -78,8 +92,21 @@ class NanWatch:
 
     def close(self) -> None:
         """Call after the final checkpoint. Other ranks may have completed the finite one only since."""
+        self._stop_tracing()
         if self.rules.accepted is not None:
             self._snapshots.console.update(self._topic, self._warning())
+
+    def _report_gradients(self) -> None:
+        """Only the first step that spoils the weights is evidence. After it, all gradients are NaN."""
+        if self._gradients is not None and (launcher := self._snapshots.launcher) is not None:
+            is_source = self._has_nan_gradients or self._gradients.take_non_finite()
+            launcher.announce_repeated_nan(self._rank, has_nan_gradients=is_source)
+        self._stop_tracing()
+
+    def _stop_tracing(self) -> None:
+        if self._gradients is not None:
+            self._gradients.close()
+            self._gradients = None
 
     def _found_nan(self, step: int, first_sampled: int | None, *, is_last: bool) -> None:
         snapshots = self._snapshots

@@ -1,0 +1,156 @@
+"""Collects this node's facts for the recovery policy, and applies its decisions to the snapshots."""
+
+from __future__ import annotations
+
+import logging
+import time
+from math import inf
+
+from procguard.agent.hangs.liveness import SharedDetector
+from procguard.agent.plan import JobPlan
+from procguard.client.rendezvous.rounds import Round
+from procguard.lighthouse.recovery.limits import limit_on_failure
+from procguard.lighthouse.recovery.nodes import Cluster
+from procguard.lighthouse.recovery.policy import Attempt, decide
+from procguard.process.oom import OomWatch
+from procguard.report.console.launch import LaunchConsole, log_lines
+from procguard.report.console.wording import event_line
+from procguard.snapshots.server.core import SnapshotServer
+from procguard.wire.recovery_messages import AttemptReport, Decision
+from procguard.wire.rendezvous_messages import COLD_RETRY
+
+_log = logging.getLogger(__name__)
+
+STEP_MAX = (1 << 63) - 1
+OOM_DELAY_S = 15.0
+"""A worker notices within this time that the OOM killer has taken a child, such as a loader's process."""
+SAVE_POLL_S = 0.05
+MIXED_START_S = 45.0
+"""Workers of different releases can wait for each other indefinitely, so they get this long for a step."""
+NO_BUFFERS = (
+    "The job has given up its snapshot buffers after an OOM kill, so a failure goes back to the last "
+    "checkpoint. Add host memory, lower snapshot_buffers, or lower --checkpoint-every."
+)
+
+
+class Recovery:
+    """Follows the attempts of a job without replicas. Use it only from the agent's thread."""
+
+    def __init__(
+        self, plan: JobPlan, hangs: SharedDetector, snapshots: SnapshotServer, console: LaunchConsole
+    ) -> None:
+        self.decision = Decision()
+        self._limits = plan.restart_limits
+        self._hangs = hangs
+        self._snapshots = snapshots
+        self._console = console
+        self._oom = OomWatch()
+        self._round: Round | None = None
+        self._pause_ends_at = 0.0
+        self._begin_attempt()
+
+    def close(self) -> None:
+        self._oom.close()
+
+    def _begin_attempt(self) -> None:
+        self._report = AttemptReport(self._limits)
+        self._began_at = time.monotonic()
+        self._first_step_at = self._loading_since = inf
+        self._oom_kill_at = -inf
+
+    # --- while the workers run ---
+
+    def observe(self) -> None:
+        """Call before each event."""
+        now, report = time.monotonic(), self._report
+        with self._hangs as detector:
+            step, steps = detector.last_step, detector.steps
+            report = report._replace(has_timers=steps.has_timers, has_renewed_timer=steps.has_renewed_timer)
+        if step is not None and step >= 0 and step != report.last_step:
+            self._first_step_at = min(self._first_step_at, now)
+            report = report._replace(last_step=min(step, STEP_MAX), trained_s=now - self._first_step_at)
+        self._report = report
+        if self._oom.has_risen():
+            self._oom_kill_at = now
+
+    def workers_stopping(self) -> None:
+        if time.monotonic() - self._oom_kill_at < OOM_DELAY_S and self._snapshots.is_in_use:
+            self._report = self._report._replace(ran_out_of_memory=True)
+
+    def nan_found(self) -> None:
+        self._report = self._report._replace(has_nan=True)
+
+    def workers_stopped(self) -> None:
+        """Only the policy may distrust a snapshot, so what the launcher saves next is the newest one."""
+        has_resumed = self._snapshots.set_trust(is_trusted=True) and self._snapshots.has_begun_resume
+        self._report = self._report._replace(has_resumed=has_resumed)
+
+    @property
+    def reached_limit(self) -> str:
+        """The option that would end the job if the workers failed now, or an empty string."""
+        return limit_on_failure(self.decision, self._report, self._round.restart_count if self._round else 0)
+
+    def release_conflict(self) -> str:
+        """Return an error if the running workers seem stuck because their nodes have different releases."""
+        mismatch = self._round.release_mismatch if self._round else ""
+        if not (mismatch and self._snapshots.has_request) or self._report.last_step is not None:
+            return ""
+        self._loading_since = min(self._loading_since, time.monotonic())
+        if time.monotonic() - self._loading_since < MIXED_START_S:
+            return ""
+        return f"the workers completed no step in {MIXED_START_S:.0f} s, and {mismatch}"
+
+    # --- between attempts ---
+
+    def final_report(self) -> AttemptReport:
+        self.observe()
+        recorder, gradients = self._console.recorder, self._snapshots.nan_gradients.copy()
+        self._report = self._report._replace(
+            ran_s=time.monotonic() - self._began_at,
+            earlier_launches_s=recorder.earlier_launches_s if recorder else 0.0,
+            has_repeated_nan=bool(gradients),
+            nan_rank=min((rank for rank, is_nan in gradients.items() if is_nan), default=None),
+        )
+        return self._report
+
+    def joined(self, round_: Round) -> Decision:
+        """Return the decision for a new round, and prepare the snapshots for it."""
+        decision = round_.decision or self._decide_alone(round_)
+        if round_.release_mismatch:
+            log_lines([event_line(None, f"The nodes differ: {round_.release_mismatch}")])
+        if decision.is_escalation:
+            self._console.flush(has_error_report=False)
+            log_lines([event_line(None, decision.reason)])
+        elif self._round is not None:
+            _log.info("%s", decision.reason)
+        self._console.set_warning("buffers", NO_BUFFERS if decision.frees_memory else "")
+        self._snapshots.begin_attempt(has_buffers=not decision.frees_memory, retries_nan=decision.retries_nan)
+        self.decision = decision
+        self._round = round_
+        self._begin_attempt()
+        return decision
+
+    def _decide_alone(self, round_: Round) -> Decision:
+        """Decide for a single node, or for a node whose lighthouse is of an earlier release."""
+        if self._round is None:
+            return Decision()
+        attempt = Attempt(
+            self.decision,
+            {"": self._report},
+            self._round.restart_count,
+            has_failed=round_.restart_count > self._round.restart_count,
+            has_failed_warm=round_.purpose == COLD_RETRY,
+            is_decision_shared=len(round_.nodes) == 1,
+        )
+        return decide(attempt, Cluster()).decision
+
+    def begin_pause(self, seconds: float) -> None:
+        self._pause_ends_at = time.monotonic() + seconds
+        self._snapshots.save_between_attempts(frees_memory=self.decision.frees_memory)
+
+    def pause_left_s(self) -> float:
+        """Return when to ask again, or 0 if the workers may start."""
+        return max(self._pause_ends_at - time.monotonic(), SAVE_POLL_S if self._snapshots.is_saving else 0.0)
+
+    def workers_starting(self) -> None:
+        self._snapshots.set_trust(is_trusted=not self.decision.uses_older_state)

@@ -1,0 +1,113 @@
+"""Follows an incident, and decides how long the job keeps trying.
+
+An *incident* begins with a failure, and ends when training reaches a new step. The default limits on restarts
+apply only once it has lasted for the *retry period*: as long as the job has trained, up to ``RETRY_S_MAX``.
+"""
+
+from __future__ import annotations
+
+from procguard.wire.recovery_messages import AttemptReport, Decision, JobHistory, OpenIncident, RestartLimits
+
+RETRY_S_MAX = 900.0
+PAUSES_S = (0.0, 5.0, 10.0, 20.0, 40.0, 60.0)
+"""The pause after each failure of an incident. The last one repeats."""
+PAUSE_S_MIN = 1.0
+MAX_RESTARTS, STALLED_RESTARTS = "--max-restarts", "--stalled-restarts"
+
+
+def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
+    """Add an attempt's time and steps, however it has ended."""
+    step, incident = report.last_step, history.incident
+    is_new_step = step is not None and (history.highest_step is None or step > history.highest_step)
+    if is_new_step:
+        history = history._replace(highest_step=step, trained_s=history.trained_s + report.trained_s)
+    if is_new_step or report.has_renewed_timer:
+        incident = OpenIncident()
+    elif incident.failures:
+        incident = incident._replace(lasted_s=incident.lasted_s + report.ran_s)
+    if step is not None:
+        incident = incident._replace(stepless_failures=0, failed_resumes=0)
+    return history._replace(
+        earlier_launches_s=max(history.earlier_launches_s, report.earlier_launches_s),
+        has_timers=history.has_timers or report.has_timers,
+        incident=incident,
+        standby_blamed_s=max(0.0, history.standby_blamed_s - report.ran_s),
+        buffers_blamed_s=max(0.0, history.buffers_blamed_s - report.ran_s),
+        buffers_cleared_s=max(0.0, history.buffers_cleared_s - report.ran_s),
+    )
+
+
+def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) -> JobHistory:
+    """Add an attempt that has failed. ``restart_count`` is the one that it ran with."""
+    history = with_attempt(before, report)
+    if report.has_repeated_nan and not report.limits.is_stalled_explicit:
+        return history  # the spares limit these restarts, and training can continue after the last one
+    has_advanced = history.highest_step != before.highest_step or report.has_renewed_timer
+    reports_progress = history.highest_step is not None or history.has_timers
+    incident = history.incident
+    incident = incident._replace(
+        failures=incident.failures + 1, stepless_failures=incident.stepless_failures + 1
+    )
+    if restart_count and reports_progress and not has_advanced:
+        incident = incident._replace(stalled_restarts=incident.stalled_restarts + 1)
+    if report.has_resumed and report.last_step is None:
+        incident = incident._replace(failed_resumes=incident.failed_resumes + 1)
+    return history._replace(incident=incident)
+
+
+def retry_period_s(history: JobHistory) -> float:
+    return min(RETRY_S_MAX, history.earlier_launches_s + history.trained_s)
+
+
+def time_left_s(history: JobHistory) -> float:
+    return retry_period_s(history) - history.incident.lasted_s
+
+
+def pause_s(history: JobHistory) -> float:
+    """Return the pause after the incident's latest failure."""
+    failures = history.incident.failures
+    if failures > len(PAUSES_S) and time_left_s(history) <= 0:  # a high limit keeps the job trying
+        longest_s = retry_period_s(history)
+    else:
+        longest_s = time_left_s(history)
+    seconds = min(PAUSES_S[min(max(failures, 1), len(PAUSES_S)) - 1], longest_s)
+    return seconds if seconds >= PAUSE_S_MIN else 0.0
+
+
+def reached_limit(
+    failed: Decision, incident: OpenIncident, limits: RestartLimits, *, has_remedy: bool
+) -> str:
+    """Return the option that ends the job after the attempt that ``failed`` describes, or an empty string.
+
+    ``has_remedy`` means that something is left to try, such as a spare.
+    """
+    is_stalled = limits.stalled is not None and incident.stalled_restarts >= limits.stalled
+    if is_stalled and limits.is_stalled_explicit:
+        return STALLED_RESTARTS
+    # The last attempt must begin after the retry period, or it could not outlast an outage of that length.
+    if has_remedy or time_left_s(failed.history) - failed.pause_s >= PAUSE_S_MIN:
+        return ""
+    if is_stalled:
+        return STALLED_RESTARTS
+    return (
+        MAX_RESTARTS if limits.stepless is not None and incident.stepless_failures > limits.stepless else ""
+    )
+
+
+def limit_on_failure(running: Decision, report: AttemptReport, restart_count: int) -> str:
+    """Return the option that would end the job if the running attempt failed now, or an empty string."""
+    if report.limits.total is not None and restart_count >= report.limits.total:
+        return MAX_RESTARTS
+    incident = with_failure(running.history, report, restart_count).incident
+    return reached_limit(running, incident, report.limits, has_remedy=running.has_spare)
+
+
+def describe(option: str, history: JobHistory) -> str:
+    """Explain why the job ends."""
+    incident = history.incident
+    if option == MAX_RESTARTS:
+        return f"{incident.stepless_failures - 1} consecutive restarts committed no step (see {option})"
+    furthest = (
+        "" if history.highest_step is None else f"; the highest completed step is {history.highest_step}"
+    )
+    return f"{incident.stalled_restarts} consecutive restarts made no progress{furthest} ({option})"

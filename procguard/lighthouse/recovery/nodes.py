@@ -1,0 +1,188 @@
+"""Decides which of the ready nodes run the next attempt.
+
+A node is *unwanted* if an operator has drained it, if it is one end of a broken link, or if ``FAILURES_MAX``
+failures began on it. It is *excluded* as long as a round can form without it. An excluded node waits like a
+spare, so it keeps hosting the lighthouse, and returns if the job would otherwise have too few nodes.
+
+An exclusion for failures begins a *trial*. If the same rank fails on its new node, that node may be faulty
+too, so the rank moves to the next spare. Once no spare is left, all these nodes are cleared.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from procguard.lighthouse.health.attribution import smallest_cover
+from procguard.system.text import join_names
+from procguard.wire.messages import clipped
+from procguard.wire.rendezvous_messages import Exclusion, FailureOrigin, NodeHistory, Trial
+
+FAILURES_MAX = 2
+EXPIRY_S = 24 * 3600.0
+"""The training time after which a node without a new failure is no longer unwanted."""
+TRIAL_S_MIN = 600.0
+LINKS_MAX, ACTIONS_MAX = 1_000, 5
+
+
+class Cluster(NamedTuple):
+    """The nodes between two attempts. The default stands for a rendezvous that chooses its nodes itself."""
+
+    hosts: Mapping[str, str] = {}
+    """The host of each live node."""
+    ready: Sequence[str] = ()
+    """The nodes that could run the next attempt. Among equals, the first are chosen."""
+    members: Sequence[str] = ()
+    """The ready nodes that ran the last attempt, in rank order."""
+    min_nodes: int = 0
+    max_nodes: int = 0
+    can_exclude: bool = False
+    """Whether all members can hand over their ranks."""
+
+
+class Placement(NamedTuple):
+    nodes: tuple[str, ...]
+    history: NodeHistory
+
+
+def aged(history: NodeHistory, ran_s: float) -> NodeHistory:
+    """Drop the evidence that has expired during an attempt."""
+    left = {name: left_s - ran_s for name, left_s in history.expiries if left_s > ran_s}
+    trial = history.trial
+    return history._replace(
+        failures=tuple(name for name in history.failures if name in left),
+        expiries=tuple(left.items()),
+        trial=trial._replace(length_s=trial.length_s - ran_s) if trial and trial.length_s >= ran_s else None,
+    )
+
+
+def spares(history: NodeHistory, cluster: Cluster, tried: Collection[str]) -> set[str]:
+    """Return the waiting nodes that could replace a member, apart from those in ``tried``."""
+    if not cluster.can_exclude:
+        return set()
+    # A job that may shrink does that instead of taking back a node that was excluded for its failures.
+    may_shrink = len(cluster.members) > cluster.min_nodes
+    unwanted = _unwanted(history if may_shrink else history._replace(failures=()), cluster)
+    return set(cluster.ready) - {*cluster.members, *tried, *(exclusion.node for exclusion in unwanted)}
+
+
+def with_failure(
+    history: NodeHistory, origin: FailureOrigin, ran_s: float, cluster: Cluster, *, reason: str = ""
+) -> NodeHistory:
+    """Add a failure. With a ``reason``, this one is enough to exclude its node."""
+    if origin.links:
+        return history._replace(links=(*history.links, *origin.links))
+    node, trial = origin.node, history.trial
+    history = history._replace(suspects=(*(name for name in history.suspects if name != node), node))
+    # A script that needs hours to fail again, such as by leaking memory, gets a longer trial.
+    length_s = max(TRIAL_S_MIN, 2 * ran_s)
+    if trial and trial.rank == origin.rank and (trial.followers or trial.node != node):
+        return _followed(history, trial._replace(length_s=length_s), node, cluster)
+    if not reason and history.failures.count(node) + 1 < FAILURES_MAX:
+        return _with_count(history, node, history.failures.count(node) + 1)
+    trial = None if origin.rank is None else Trial(node, origin.rank, length_s)
+    return _blamed(history, node, reason or f"{FAILURES_MAX} failures began on it")._replace(trial=trial)
+
+
+def cleared(history: NodeHistory, names: Collection[str], cluster: Cluster, reason: str) -> NodeHistory:
+    """Forget the failures of some nodes. They remain the last choice among the spares."""
+    if blamed := [name for name in names if history.failures.count(name) >= FAILURES_MAX]:
+        history = _with_action(history, f"Cleared {_listed(blamed, cluster)}, because {reason}")
+    return history._replace(failures=tuple(name for name in history.failures if name not in names))
+
+
+def place(history: NodeHistory, cluster: Cluster) -> Placement:
+    """Choose the members, then the spares that never failed, then those whose failure is the oldest."""
+    unwanted: dict[str, Exclusion] = {}
+    for exclusion in _unwanted(history, cluster) if cluster.can_exclude else ():
+        if exclusion.node in cluster.ready:
+            unwanted.setdefault(exclusion.node, exclusion)
+    excluded = tuple(unwanted.values())[: max(0, len(cluster.ready) - cluster.min_nodes)]
+    left_out = {exclusion.node for exclusion in excluded}
+    members, recency = set(cluster.members), _recency(history)
+    wanted = [name for name in cluster.ready if name not in left_out]
+    wanted.sort(key=lambda name: -1 if name in members else recency.get(name, 0))
+    nodes = tuple(wanted[: cluster.max_nodes])
+
+    for text in _describe(history.excluded, excluded, nodes, cluster):
+        history = _with_action(history, text)
+    live, outside = cluster.hosts, cluster.hosts.keys() - set(nodes)
+    history = history._replace(
+        failures=tuple(name for name in history.failures if name in live),
+        links=tuple(link for link in history.links if outside.intersection(link))[-LINKS_MAX:],
+        drained=tuple(exclusion for exclusion in history.drained if exclusion.node in outside),
+        excluded=excluded,
+        expiries=tuple((name, left_s) for name, left_s in history.expiries if name in live),
+        suspects=tuple(name for name in history.suspects if name in live),
+        reasons=tuple(exclusion for exclusion in history.reasons if exclusion.node in unwanted),
+    )
+    return Placement(nodes, history)
+
+
+def _followed(history: NodeHistory, trial: Trial, node: str, cluster: Cluster) -> NodeHistory:
+    """Handle a failure of the trial's rank after that rank has moved."""
+    followers = [name for name in trial.followers if name != node and name in cluster.hosts]
+    history = history._replace(trial=trial._replace(followers=(*followers, node)))
+    tried = list(dict.fromkeys([trial.node, *followers, node]))
+    if spares(history, cluster, tried):
+        return _blamed(history, node, f"rank {trial.rank} failed there too")
+    return cleared(history, tried, cluster, f"rank {trial.rank} failed on every node that it ran on")
+
+
+def _blamed(history: NodeHistory, node: str, reason: str) -> NodeHistory:
+    others = [exclusion for exclusion in history.reasons if exclusion.node != node]
+    return _with_count(history, node, FAILURES_MAX)._replace(reasons=(*others, Exclusion(node, reason)))
+
+
+def _with_count(history: NodeHistory, node: str, count: int) -> NodeHistory:
+    failures = [name for name in history.failures if name != node] + [node] * count
+    expiries = dict(history.expiries) | {node: EXPIRY_S}
+    return history._replace(failures=tuple(failures), expiries=tuple(expiries.items()))
+
+
+def _recency(history: NodeHistory) -> dict[str, int]:
+    return {name: place for place, name in enumerate(history.suspects, 1)}
+
+
+def _unwanted(history: NodeHistory, cluster: Cluster) -> Iterator[Exclusion]:
+    """Yield the most certain case first, because there may be too few replacements for all."""
+    yield from history.drained
+    usable = set(cluster.ready) - {exclusion.node for exclusion in history.drained}
+    if links := [link for link in history.links if usable.issuperset(link)]:
+        # In a tie, choose a node that is out already, then one with failures, then the highest rank.
+        order = sorted(cluster.members, key=history.failures.count) + sorted(usable - set(cluster.members))
+        for name in smallest_cover(links, order):
+            peers = {a if b == name else b for a, b in links if name in (a, b)}
+            yield Exclusion(name, clipped(f"it cannot exchange data with {_listed(peers, cluster)}"))
+    reasons = dict(history.reasons)
+    for name, count in reversed(Counter(history.failures).items()):  # the latest failure first
+        if count >= FAILURES_MAX:
+            yield Exclusion(name, reasons.get(name, f"{FAILURES_MAX} failures began on it"))
+
+
+def _describe(
+    before: Sequence[Exclusion], excluded: Sequence[Exclusion], nodes: Sequence[str], cluster: Cluster
+) -> Iterator[str]:
+    members = set(cluster.members)
+    joined = [name for name in nodes if name not in members]
+    returned = [exclusion.node for exclusion in before if exclusion.node in joined]
+    for name, reason in excluded:
+        if name in members and joined:
+            spare = _listed([joined.pop(0)], cluster)
+            yield f"Replaced {_listed([name], cluster)} with {spare}, because {reason}"
+        elif name in members:
+            yield f"Continued without {_listed([name], cluster)}, because {reason}"
+    for name in returned:
+        yield f"Took {_listed([name], cluster)} back into the job"
+
+
+def _listed(names: Collection[str], cluster: Cluster) -> str:
+    """Call each node by its host, unless other nodes run there too."""
+    hosts, counts = cluster.hosts, Counter(cluster.hosts.values())
+    return join_names(sorted(hosts[name] if counts[hosts.get(name, "")] == 1 else name for name in names))
+
+
+def _with_action(history: NodeHistory, text: str) -> NodeHistory:
+    number = history.actions[-1][0] + 1 if history.actions else 1
+    return history._replace(actions=(*history.actions, (number, clipped(text)))[-ACTIONS_MAX:])

@@ -1,0 +1,218 @@
+"""Decides on the next attempt of a job without replicas. docs/concepts/recovery-policy.md has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from procguard.lighthouse.recovery import limits, nodes
+from procguard.lighthouse.recovery.nodes import Cluster, Placement
+from procguard.system.text import format_duration
+from procguard.wire.recovery_messages import AttemptReport, Decision, JobHistory
+from procguard.wire.rendezvous_messages import FailureOrigin, NodeHistory
+
+STANDBY_BLAMED_S = 6 * 3600.0
+MEMORY_EVIDENCE_S = 24 * 3600.0
+FAILED_RESUMES_MIN = 2
+"""This many failures must follow a snapshot before an older state is worth the last attempt."""
+STALLED_OOM_KILLS_MAX = 2
+"""Even a script that runs out of memory by itself loses the buffers after this many stalled restarts."""
+
+
+class Attempt(NamedTuple):
+    """The attempt that has just ended."""
+
+    decision: Decision
+    reports: Mapping[str, AttemptReport]
+    """By node. Lost nodes and earlier releases send none."""
+    restart_count: int = 0
+    has_failed: bool = False
+    """Whether its workers have failed, in a way that counts as a restart."""
+    has_failed_warm: bool = False
+    """Whether it was warm, and has failed before its first step. That does not count."""
+    origin: FailureOrigin | None = None
+    node_history: NodeHistory = NodeHistory()
+    ran_s: float = 0.0
+    """Its length, if no node reports that."""
+    is_decision_shared: bool = True
+    """Whether all nodes follow the decision. Ranks must agree on their buffers and on repeating a NaN."""
+
+
+class NextAttempt(NamedTuple):
+    decision: Decision
+    placement: Placement
+
+
+def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
+    """Return how and where the job runs next, or a decision that ends it."""
+    report, previous = _combined(attempt), attempt.decision
+    if attempt.has_failed:
+        history = limits.with_failure(previous.history, report, attempt.restart_count)
+    else:
+        history = limits.with_attempt(previous.history, report)
+    history = _judge_standby(history, attempt, report)
+    history = _judge_buffers(history, attempt, report)
+    origin = _origin(attempt, report, history)
+    history = _with_origin(history, origin, cluster)
+
+    known = nodes.aged(attempt.node_history, report.ran_s)
+    placement = nodes.place(_judge_nodes(known, origin, previous, history, report, cluster), cluster)
+    has_moved = _has_moved(placement, cluster, history)
+    if attempt.has_failed and not report.has_repeated_nan:
+        has_remedy = has_moved or _begins_to_free_memory(previous, history)
+        if option := limits.reached_limit(previous, history.incident, report.limits, has_remedy=has_remedy):
+            return _end(limits.describe(option, history), history, known, cluster)
+
+    placed = cluster._replace(members=placement.nodes)
+    has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
+    retries_nan = previous.retries_nan
+    if report.has_nan:
+        retries_nan = has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
+    can_waiting_help = attempt.has_failed and not (has_moved or report.has_nan)
+    decision = Decision(
+        pause_s=limits.pause_s(history) if can_waiting_help else 0.0,
+        is_cold=history.incident.has_failed_warm or history.standby_blamed_s > 0,
+        is_cold_retry=attempt.has_failed_warm and set(placement.nodes) == set(cluster.members),
+        frees_memory=history.buffers_blamed_s > 0 and attempt.is_decision_shared,
+        retries_nan=retries_nan and attempt.is_decision_shared,
+        has_spare=has_spare,
+        history=history,
+    )
+    if can_waiting_help and history.incident.failed_resumes >= FAILED_RESUMES_MIN:
+        stepless = AttemptReport(report.limits)
+        is_last = limits.limit_on_failure(
+            decision._replace(has_spare=False), stepless, attempt.restart_count + 1
+        )
+        decision = decision._replace(uses_older_state=bool(is_last))
+    return NextAttempt(_explained(decision, attempt, has_moved=has_moved), placement)
+
+
+def _combined(attempt: Attempt) -> AttemptReport:
+    """Return what the nodes have seen together. Many scripts report steps only on rank 0."""
+    reports = list(dict.fromkeys(attempt.reports.values())) or [AttemptReport(ran_s=attempt.ran_s)]
+    has_nan = any(report.has_nan for report in reports)
+    return AttemptReport(
+        limits=reports[0].limits,
+        ran_s=max(report.ran_s for report in reports),
+        trained_s=max(report.trained_s for report in reports),
+        earlier_launches_s=max(report.earlier_launches_s for report in reports),
+        last_step=max((report.last_step for report in reports if report.last_step is not None), default=None),
+        has_timers=any(report.has_timers for report in reports),
+        has_renewed_timer=any(report.has_renewed_timer for report in reports),
+        has_resumed=any(report.has_resumed for report in reports),
+        ran_out_of_memory=any(report.ran_out_of_memory for report in reports),
+        has_nan=has_nan,
+        has_repeated_nan=has_nan and any(report.has_repeated_nan for report in reports),
+    )
+
+
+# --- what is to blame ---
+
+
+def _judge_standby(history: JobHistory, attempt: Attempt, report: AttemptReport) -> JobHistory:
+    if attempt.has_failed_warm:
+        return history._replace(incident=history.incident._replace(has_failed_warm=True))
+    if attempt.decision.is_cold_retry and report.last_step is not None:
+        return history._replace(standby_blamed_s=max(0.0, STANDBY_BLAMED_S - report.ran_s))
+    return history
+
+
+def _judge_buffers(history: JobHistory, attempt: Attempt, report: AttemptReport) -> JobHistory:
+    has_failed = attempt.has_failed or attempt.has_failed_warm
+    if not (has_failed and report.ran_out_of_memory and attempt.is_decision_shared):
+        return history
+    if attempt.decision.frees_memory:  # a script that leaks memory needs its snapshots to get anywhere
+        return history._replace(buffers_blamed_s=0.0, buffers_cleared_s=MEMORY_EVIDENCE_S)
+    if history.buffers_cleared_s and history.incident.stalled_restarts < STALLED_OOM_KILLS_MAX:
+        return history
+    return history._replace(buffers_blamed_s=MEMORY_EVIDENCE_S)
+
+
+def _begins_to_free_memory(previous: Decision, history: JobHistory) -> bool:
+    return history.buffers_blamed_s > 0 and not (previous.frees_memory or history.buffers_cleared_s)
+
+
+def _origin(attempt: Attempt, report: AttemptReport, history: JobHistory) -> FailureOrigin | None:
+    if not attempt.has_failed or _begins_to_free_memory(attempt.decision, history):
+        return None
+    if not report.has_nan:
+        return attempt.origin
+    sources = [
+        FailureOrigin(name, own.nan_rank) for name, own in attempt.reports.items() if own.nan_rank is not None
+    ]
+    return sources[0] if len(sources) == 1 else None
+
+
+def _with_origin(history: JobHistory, origin: FailureOrigin | None, cluster: Cluster) -> JobHistory:
+    if origin is None:
+        return history
+    names = [*history.incident.nodes, origin.node, *(name for link in origin.links for name in link)]
+    live = tuple(name for name in dict.fromkeys(names) if name in cluster.hosts)
+    return history._replace(incident=history.incident._replace(nodes=live))
+
+
+def _judge_nodes(
+    known: NodeHistory,
+    origin: FailureOrigin | None,
+    previous: Decision,
+    history: JobHistory,
+    report: AttemptReport,
+    cluster: Cluster,
+) -> NodeHistory:
+    if origin is None:
+        return known
+    reason = ""
+    if nodes.spares(known, cluster, history.incident.nodes):
+        if report.has_nan:
+            reason = "its own gradients were NaN in the repeated step"
+        elif limits.reached_limit(previous, history.incident, report.limits, has_remedy=False):
+            reason = "the last failure began on it, and the job would otherwise end"
+    return nodes.with_failure(known, origin, report.ran_s, cluster, reason=reason)
+
+
+def _has_moved(placement: Placement, cluster: Cluster, history: JobHistory) -> bool:
+    """Return whether the job leaves a node, and returns to none that has failed in this incident."""
+    before, after = set(cluster.members), set(placement.nodes)
+    return bool(before - after) and (after - before).isdisjoint(history.incident.nodes)
+
+
+# --- the result ---
+
+
+def _end(reason: str, history: JobHistory, known: NodeHistory, cluster: Cluster) -> NextAttempt:
+    """Keep the nodes that have seen the last failure, because they report it."""
+    known = nodes.cleared(known, history.incident.nodes, cluster, "other nodes did not help")
+    same_size = cluster._replace(max_nodes=max(cluster.min_nodes, len(cluster.members)))
+    return NextAttempt(Decision(reason, ends_job=True, history=history), nodes.place(known, same_size))
+
+
+def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Decision:
+    history, previous = decision.history, attempt.decision
+    measures: list[tuple[str, str]] = []
+    if decision.pause_s:
+        cause = f"{history.incident.failures} attempts in a row have failed"
+        if (left_s := limits.time_left_s(history)) > 0:
+            cause += f" (retrying for up to {format_duration(left_s)} more)"
+        measures.append((f"in {format_duration(decision.pause_s)}", cause))
+    if decision.uses_older_state:
+        measures.append(("from an older state if there is one", "this is the last attempt"))
+    if decision.frees_memory and not previous.frees_memory:
+        measures.append(("without snapshot buffers and the default standby", "a node ran out of memory"))
+    if previous.frees_memory and not decision.frees_memory:
+        cause = "memory also ran out without them" if history.buffers_cleared_s else "a day has passed"
+        measures.append(("with snapshot buffers again", cause))
+    if history.standby_blamed_s > previous.history.standby_blamed_s:
+        length = format_duration(history.standby_blamed_s)
+        measures.append((f"cold for the next {length}", "a cold start succeeded where a warm one had failed"))
+    is_escalation = bool(measures)
+    if has_moved:
+        measures.append(("on other nodes", "a node is excluded"))
+    if decision.is_cold and not measures:
+        measures.append(("cold", "a warm attempt has failed"))
+    if not measures:
+        measures.append(
+            ("immediately", "the failure may not recur" if attempt.has_failed else "no worker failed")
+        )
+    ways, causes = zip(*measures, strict=True)
+    reason = f"Restarting {', '.join(ways)}, because {' and '.join(causes)}"
+    return decision._replace(reason=reason, is_escalation=is_escalation)

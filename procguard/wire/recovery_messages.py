@@ -1,0 +1,101 @@
+"""The input and output of ``lighthouse.recovery``, the recovery policy of a job without replicas."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from procguard.wire.messages import Name, Seconds, Text, UInt63, optional_fields
+
+
+@optional_fields()
+class RestartLimits(NamedTuple):
+    """A limit of None does not apply."""
+
+    total: UInt63 | None = None
+    """An explicit ``--max-restarts``, which the rendezvous enforces."""
+    stepless: UInt63 | None = None
+    """The default of ``--max-restarts``: restarts in a row that complete no step."""
+    stalled: UInt63 | None = None
+    """``--stalled-restarts``: restarts in a row that reach no new step."""
+    is_stalled_explicit: bool = False
+
+
+@optional_fields()
+class AttemptReport(NamedTuple):
+    """What one node has seen of its last attempt."""
+
+    limits: RestartLimits = RestartLimits()
+    ran_s: Seconds = 0.0
+    """The attempt's length, including the pause before it."""
+    trained_s: Seconds = 0.0
+    """The time from its first step to its last."""
+    earlier_launches_s: Seconds = 0.0
+    """How long the job's earlier launches have trained."""
+    last_step: UInt63 | None = None
+    has_timers: bool = False
+    """Whether a worker has set a torchelastic watchdog timer."""
+    has_renewed_timer: bool = False
+    has_resumed: bool = False
+    """Whether the workers have begun to load a snapshot."""
+    ran_out_of_memory: bool = False
+    """Whether the OOM killer has ended the attempt, in a job that takes snapshots."""
+    has_nan: bool = False
+    """Whether the workers have asked to go back, because their weights are NaN."""
+    has_repeated_nan: bool = False
+    nan_rank: UInt63 | None = None
+    """A rank whose own gradients were not finite in the repeated step."""
+
+
+@optional_fields()
+class OpenIncident(NamedTuple):
+    """The failures since the job last reached a new step."""
+
+    failures: UInt63 = 0
+    stalled_restarts: UInt63 = 0
+    stepless_failures: UInt63 = 0
+    """The failures since any step was completed, even a repeated one."""
+    failed_resumes: UInt63 = 0
+    """Those of them in which the workers had loaded a snapshot."""
+    lasted_s: Seconds = 0.0
+    nodes: tuple[Name, ...] = ()
+    """The nodes on which the failures began."""
+    has_failed_warm: bool = False
+
+
+@optional_fields()
+class JobHistory(NamedTuple):
+    """What the policy remembers besides the ``NodeHistory``."""
+
+    trained_s: Seconds = 0.0
+    earlier_launches_s: Seconds = 0.0
+    highest_step: UInt63 | None = None
+    has_timers: bool = False
+    incident: OpenIncident = OpenIncident()
+    standby_blamed_s: Seconds = 0.0
+    """How much longer restarts are cold."""
+    buffers_blamed_s: Seconds = 0.0
+    """How much longer attempts get no snapshot buffers."""
+    buffers_cleared_s: Seconds = 0.0
+    """How much longer the script itself is taken to cause OOM kills."""
+
+
+@optional_fields()
+class Decision(NamedTuple):
+    """How to run an attempt. Every node has a copy, so the history survives a takeover."""
+
+    reason: Text = ""
+    is_escalation: bool = False
+    """Whether the console shows ``reason``. Other lines describe plain restarts and replaced nodes."""
+    ends_job: bool = False
+    pause_s: Seconds = 0.0
+    is_cold: bool = False
+    is_cold_retry: bool = False
+    """Whether this attempt differs from a failed warm one only in being cold."""
+    uses_older_state: bool = False
+    frees_memory: bool = False
+    """Whether the attempt has neither snapshot buffers nor a default standby."""
+    retries_nan: bool = False
+    """Whether a NaN that returns in the repeated steps leads to another restart."""
+    has_spare: bool = False
+    """Whether a node waits that has not failed in this incident."""
+    history: JobHistory = JobHistory()
