@@ -39,6 +39,8 @@ _DETAILS = re.compile(r"(?<![0-9.])[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks:
 """Causes that differ only in a duration, a step or a log's path are grouped."""
 _RANKS = re.compile(r"^ranks? [0-9, -]*[0-9]( on \S+| \(\S+\))? | \(rank [0-9]+\)$|(?<= \()rank [0-9]+: ")
 """The rank and host in a cause. A group of causes names them only if they are always the same."""
+_NUMBER = re.compile(r"(?<!\.py:)(?<![0-9])(?:0x[0-9a-fA-F]+|[0-9]+(?:\.[0-9]+)*)")
+"""Causes that differ only in such sizes, indices or addresses are grouped. A line of source code counts."""
 
 
 class Launch(Struct, omit_defaults=True):
@@ -236,16 +238,28 @@ def _charge_relaunch(
 def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
+    texts: dict[tuple[str, str], list[str]] = {}
     for each in incidents:
         if (each.kind != "departure" or each.share_s >= DEPARTURE_COST_S_MIN) and (
             each.kind != "stall" or each.share_s
         ):
             text = each.root_cause or each.cause
             line = "" if f"({each.line.partition(' ')[0]})" in text else each.line
-            key = _RANKS.sub("", _DETAILS.sub("", text)), line
+            key = _NUMBER.sub("0", _RANKS.sub("", _DETAILS.sub("", text))), line
             cause = causes.setdefault(key, RootCause(text, each.line))
-            if _DETAILS.sub("", cause.cause) != _DETAILS.sub("", text):
-                cause.cause = _RANKS.sub("", cause.cause)
+            texts.setdefault(key, []).append(text)
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
+    for key, cause in causes.items():
+        cause.cause = _common_text(texts[key])
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)
+
+
+def _common_text(texts: Sequence[str]) -> str:
+    """Return the first of a group's causes, without a rank that varies, and with N for a number that does."""
+    if len({tuple(found[0] for found in _RANKS.finditer(_DETAILS.sub("", text))) for text in texts}) > 1:
+        texts = [_RANKS.sub("", text) for text in texts]
+    if len({_DETAILS.sub("", text) for text in texts}) == 1:
+        return texts[0]
+    columns = zip(*map(_NUMBER.findall, texts), strict=False)
+    return _NUMBER.sub(lambda found: found[0] if len(set(next(columns, ()))) == 1 else "N", texts[0])

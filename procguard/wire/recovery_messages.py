@@ -57,8 +57,11 @@ class OpenIncident(NamedTuple):
     failed_resumes: UInt63 = 0
     """Those of them in which the workers had loaded a snapshot."""
     lasted_s: Seconds = 0.0
+    """Without the attempts after which a node was replaced."""
     nodes: tuple[Name, ...] = ()
     """The nodes on which the failures began."""
+    replaced: tuple[Name, ...] = ()
+    """The nodes that the job has left, even if it has taken them back."""
     has_failed_warm: bool = False
 
 

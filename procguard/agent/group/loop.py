@@ -433,7 +433,7 @@ class GroupLoop:
         with self._hangs as detector:
             detector.restart_obstacle = obstacle or self._missing_evidence()
         if self._recovery and (conflict := self._recovery.release_conflict()):
-            self._step(machine.NotStarted(conflict))
+            self._step(machine.NotStarted(conflict, OutcomeKind.FAILED))
 
     @property
     def _is_stop_requested(self) -> bool:

@@ -57,12 +57,16 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
 
     known = nodes.aged(attempt.node_history, report.ran_s)
     placement = nodes.place(_judge_nodes(known, origin, previous, history, report, cluster), cluster)
-    has_moved = _has_moved(placement, cluster, history)
+    # Each node is a reason to continue only once, so that an incident cannot move in circles.
+    replaced = set(cluster.members) - {*placement.nodes, *history.incident.replaced}
+    has_moved = bool(replaced)
     if attempt.has_failed and not report.has_repeated_nan:
         has_remedy = has_moved or _begins_to_free_memory(previous, history)
         if option := limits.reached_limit(previous, history.incident, report.limits, has_remedy=has_remedy):
             return _end(limits.describe(option, history), history, known, cluster)
 
+    if has_moved:
+        history = _with_replaced(history, replaced, report.ran_s, cluster)
     placed = cluster._replace(members=placement.nodes)
     has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
     retries_nan = previous.retries_nan
@@ -79,10 +83,9 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
         history=history,
     )
     if can_waiting_help and history.incident.failed_resumes >= FAILED_RESUMES_MIN:
-        stepless = AttemptReport(report.limits)
-        is_last = limits.limit_on_failure(
-            decision._replace(has_spare=False), stepless, attempt.restart_count + 1
-        )
+        # A spare is of use only if the failures point to a node.
+        planned = decision._replace(has_spare=has_spare and origin is not None)
+        is_last = limits.limit_on_failure(planned, AttemptReport(report.limits), attempt.restart_count + 1)
         decision = decision._replace(uses_older_state=bool(is_last))
     return NextAttempt(_explained(decision, attempt, has_moved=has_moved), placement)
 
@@ -170,10 +173,12 @@ def _judge_nodes(
     return nodes.with_failure(known, origin, report.ran_s, cluster, reason=reason)
 
 
-def _has_moved(placement: Placement, cluster: Cluster, history: JobHistory) -> bool:
-    """Return whether the job leaves a node, and returns to none that has failed in this incident."""
-    before, after = set(cluster.members), set(placement.nodes)
-    return bool(before - after) and (after - before).isdisjoint(history.incident.nodes)
+def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: Cluster) -> JobHistory:
+    """The search for a faulty node must not use up the time that an outage may need next."""
+    incident = history.incident
+    replaced = tuple(sorted(cluster.hosts.keys() & {*incident.replaced, *names}))
+    incident = incident._replace(replaced=replaced, lasted_s=max(0.0, incident.lasted_s - ran_s))
+    return history._replace(incident=incident)
 
 
 # --- the result ---
@@ -195,7 +200,7 @@ def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Deci
             cause += f" (retrying for up to {format_duration(left_s)} more)"
         measures.append((f"in {format_duration(decision.pause_s)}", cause))
     if decision.uses_older_state:
-        measures.append(("from an older state if there is one", "this is the last attempt"))
+        measures.append(("from an older state if there is one", "little else is left to try"))
     if decision.frees_memory and not previous.frees_memory:
         measures.append(("without snapshot buffers and the default standby", "a node ran out of memory"))
     if previous.frees_memory and not decision.frees_memory:

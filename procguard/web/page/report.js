@@ -9,6 +9,8 @@ const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "bu
 const OUTCOMES = { finished: ["good", "Finished"], stopped: ["idle", "Stopped"], failed: ["bad", "Failed"] };
 
 const NUMBERED_MAX = 20;
+const PERIODS = 50;
+const CHECKPOINT_GAP = 2; // in percent of the time axis
 const dated = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
 const outcomeOf = (launch) => OUTCOMES[launch.outcome] ?? ["busy", "Last seen"];
@@ -66,6 +68,30 @@ function stepTicks(least, most) {
   return Array.from({ length }, (_, index) => (first + index) * gap);
 }
 
+/** Leave out the checkpoints whose marks would cover a later one. */
+function spaced(checkpoints, x) {
+  if (checkpoints.length <= NUMBERED_MAX) return checkpoints;
+  const shown = [];
+  for (const one of checkpoints.toReversed()) {
+    if (shown.length === 0 || x(shown.at(-1).at) - x(one.at) >= CHECKPOINT_GAP) shown.push(one);
+  }
+  return shown;
+}
+
+/** The number of incidents per period. It replaces their marks, which would cover the steps. */
+function IncidentCounts({ report }) {
+  const { from, to, x } = timeAxis(report);
+  const periods = Array.from({ length: PERIODS }, () => []);
+  report.incidents.forEach((one, index) => periods[Math.min(PERIODS - 1, Math.floor((x(one.at) * PERIODS) / 100))].push(index));
+  const most = Math.max(...periods.map((indices) => indices.length));
+  const bar = (indices) => html`<a class="bad" href=${`#incident-${indices[0]}`} style=${{ height: `${(100 * indices.length) / most}%` }}
+    title=${`${counted(indices.length, "incident")}, from ${timeOfDay(report.incidents[indices[0]].at)}`}></a>`;
+  return html`<figure class="stack">
+    <figcaption><b>Incidents over time</b><span>up to ${count(most)} per ${span((to - from) / PERIODS)}</span></figcaption>
+    <div class="incident-counts">${periods.map((indices) => (indices.length > 0 ? bar(indices) : html`<span></span>`))}</div>
+  </figure>`;
+}
+
 function StepChart({ report }) {
   const lines = report.launches.map((one) => one.history ?? []).filter((points) => points.length > 0);
   if (lines.length === 0) return null;
@@ -81,9 +107,9 @@ function StepChart({ report }) {
       <svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label=${`Steps ${count(steps[0])} to ${count(steps.at(-1))} over time`}>
         ${lines.map((points) => html`<polyline points=${corners(points)} />`)}
       </svg>
-      ${report.incidents.map((one, index) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${index}`}
+      ${report.incidents.length <= NUMBERED_MAX && report.incidents.map((one, index) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${index}`}
         title=${`Step ${count(one.step)}: ${clean(one.root_cause || one.cause)}`} style=${between(one.at, endOf(one))}>${badge(report, index)}</a>`)}
-      ${report.checkpoints.map(({ at, step }) => html`<i class="checkpoint" style=${{ left: `${x(at)}%`, top: `${y(step)}%` }}
+      ${spaced(report.checkpoints, x).map(({ at, step }) => html`<i class="checkpoint" style=${{ left: `${x(at)}%`, top: `${y(step)}%` }}
         title=${`Checkpoint of step ${count(step)}, ${timeOfDay(at)}`}></i>`)}
     </div>
   </figure>`;
@@ -144,12 +170,14 @@ function Report({ report, losses }) {
   const about = [report.script, dated.format(report.launches[0].began_at * 1000), ...versions];
   const withReplicas = (cell) => (report.mode === "one_world" ? [] : [cell]);
   return html`<header class="top"><span class="brand">ProcGuard</span><span class="place">${clean(report.directory)}</span></header>
-  <main class="report">
+  <main class=${report.incidents.length > NUMBERED_MAX ? "report crowded" : "report"}>
     <div class="summary"><h1><span class=${`dot ${tone}`}></span>${outcome} at step ${count(report.step)}</h1>
       <p class="about">${about.filter(Boolean).map(clean).join(" · ")}</p></div>
     ${report.warnings.map((text) => html`<p class="banner">${text}</p>`)}
     <dl class="facts">${Object.entries(facts).map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>
-    <section class="charts"><${StepChart} report=${report} /><${HostTimeline} report=${report} /></section>
+    <section class="charts"><${StepChart} report=${report} />
+      ${report.incidents.length > NUMBERED_MAX && html`<${IncidentCounts} report=${report} />`}
+      <${HostTimeline} report=${report} /></section>
     ${(report.incidents.length > 0 || report.lost_s + report.reduced_s >= 0.001) && html`<section class="charts">
       <${Bars} name="lost" title="Where the lost time went" format=${duration}
         rows=${Object.entries(losses)} />
