@@ -20,6 +20,7 @@ from procguard.client.rendezvous.rounds import Node, Round
 from procguard.process.exits import Exit, ExitKind
 from procguard.report.console.events import Log
 from procguard.wire.messages import LeaveReason
+from procguard.wire.recovery_messages import Decision
 from procguard.wire.rendezvous_messages import CancelKind
 from tests.agent.hangs.world import World
 from tests.agent.node.launcher import Launcher, leave_and_exit, run, start_training, two_nodes
@@ -68,8 +69,9 @@ class Group:
         text = f"killed by {signal.name}" if signal else f"exit code {code}"
         return machine.WorkerExited(local_rank, Exit(kind, code, signal and signal.name, text=text))
 
-    def attempt(self, number, failures=None):
-        return Round(number, number - 1 if failures is None else failures, 0, (Node("a", "a", 2),), "a", 1)
+    def attempt(self, number, failures=None, **decision):
+        round_ = Round(number, number - 1 if failures is None else failures, 0, (Node("a", "a", 2),), "a", 1)
+        return round_._replace(decision=Decision(**decision) if decision else None)
 
     def effects(self, result):
         if isinstance(result, machine.Event):

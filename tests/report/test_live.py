@@ -15,7 +15,7 @@ from procguard.errors import ConfigError, UsageError
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.incidents.accounts import Accounts
 from procguard.report.live import publisher
-from procguard.report.live.alerts import SETTLE_S, Alerts
+from procguard.report.live.alerts import SETTLE_S, Alerts, risk_alerts
 from procguard.wire.account_messages import END, AccountReport, AccountState, Alert, Standing
 from tests.lighthouse.scenario import SETTINGS
 from tests.report.world import World
@@ -61,6 +61,20 @@ def test_a_stall_is_one_alert_while_it_lasts_and_afterward():
     assert [(each.key, each.event) for each in alerts.due(world.account(), 9.0)] == [
         (during.key, "job_stalled")
     ]
+
+
+def test_each_danger_to_the_result_is_one_alert_even_if_its_details_change():
+    world = World()
+    world.train(1, 30)
+    account = world.account()
+    assert not risk_alerts(account, {"nodes": "Replaced a with b", "stragglers": "rank 1 is slow"})
+    warnings = {"NaN run": "NaN at step 3. No checkpoint.", "run": "Unprotected.", "resume": "It differs."}
+    first = risk_alerts(account._replace(is_checkpoint_failing=True, checkpoint_step=7), warnings)
+    assert [alert.event for alert in first] == ["job_at_risk"] * 4
+    assert first[-1].text.endswith("Checkpoints cannot be written, and the newest is that of step 7.")
+    warnings["NaN run"] = "NaN at step 3. See step 2."
+    later = risk_alerts(account._replace(step=90, is_checkpoint_failing=True, checkpoint_step=80), warnings)
+    assert [old.key == new.key for old, new in zip(first, later, strict=True)] == [True, True, True, False]
 
 
 class Arbiter:
@@ -193,7 +207,9 @@ def posting(monkeypatch):
     monkeypatch.setattr(publisher, "start_thread", Mock())
     monkeypatch.setattr(publisher, "Webhook", lambda url: Mock(send=send))
     monkeypatch.setattr(publisher, "Observer", lambda *_: Mock(request=request))
-    console = Mock(idle_s=0.0, is_stopped=False, start_error="", lighthouse=Mock(is_separate=False))
+    console = Mock(
+        idle_s=0.0, is_stopped=False, is_pausing=False, start_error="", lighthouse=Mock(is_separate=False)
+    )
     reporter = publisher.Publisher(settings("--webhook-url=http://127.0.0.1/"), console)
     reporter._recorder, node.wait = Mock(current=lambda: world.journal.record), wait
     world.train(1, 30)

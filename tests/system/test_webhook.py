@@ -17,6 +17,7 @@ from tests.lighthouse.trainer import Trainer
 
 class Receiver(BaseHTTPRequestHandler):
     def do_POST(self):
+        self.server.user_agent = self.headers["User-Agent"]
         self.server.events.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
         self.server.responsive.wait(60)
         self.send_response(self.server.statuses.pop(0) if self.server.statuses else 204)
@@ -45,7 +46,14 @@ def test_slack_mentions_links_and_formatting_in_event_text_are_disabled(server):
     server.hook.send({"text": text})
     until(lambda: server.events, "the event arrives")
     escaped = "bad sample: &lt;!channel&gt; &lt;https://example.com|log&gt; &amp; *more*"
-    assert server.events == [{"text": escaped, "mrkdwn": False, "plain_text": text}]
+    discord = {"content": text, "allowed_mentions": {"parse": []}}
+    assert server.events == [{"text": escaped, "mrkdwn": False, "plain_text": text, **discord}]
+
+
+def test_a_long_post_has_the_length_and_the_user_agent_that_discord_accepts(server):
+    server.hook.send({"text": "x" * 4000})
+    until(lambda: server.events, "the event arrives")
+    assert 0 < len(server.events[0]["content"]) <= 2000 and server.user_agent == "ProcGuard"
 
 
 def test_events_arrive_in_order_after_a_retry(server):

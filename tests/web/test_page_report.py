@@ -77,3 +77,27 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         assert [url for url in requests if not url.startswith("data:")] == [file.as_uri()]
         assert page.problems == []
+
+
+@pytest.mark.parametrize("width", [1440, 390])
+def test_400_incidents_are_counted_per_period_and_leave_the_steps_visible(browser, tmp_path, width):
+    journal, hosts = Journal("token"), [f"node-{number}" for number in range(4)]
+    for number in range(400):
+        at = 1e9 + 5000 * number + 15 * number**2
+        journal.started(number, hosts, at)
+        journal.stepped(100 * number + 1, at + 50)
+        journal.stepped(100 * number + 100, at + 4900)
+        journal.add(
+            described(EventKind.FAILURE, "", [hosts[number % 4]], f"shard {number} is bad"), at + 4910
+        )
+    (file := tmp_path / "report.html").write_text(render_page(build_report("run", [journal.record])))
+    with browsers.page(browser, viewport={"width": width, "height": 900}, offline=True) as page:
+        page.goto(file.as_uri())
+        bars = page.locator(".incident-counts a")
+        assert sum(bars.evaluate_all("bars => bars.map((bar) => parseInt(bar.title))")) == 400
+        assert page.locator(".step-chart .mark").count() == 0
+        assert page.locator(".root-cause td:first-child").all_text_contents() == ["shard N is bad"]
+        bars.first.click()
+        assert "shard 0 is bad" in page.inner_text("tr:target")
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert page.problems == []

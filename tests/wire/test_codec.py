@@ -54,10 +54,12 @@ from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import (
     CancelCause,
     CancelKind,
+    NodeHistory,
     NodeOffer,
     NodeReport,
     RoundAssignment,
     RunStatus,
+    Trial,
 )
 from procguard.wire.snapshot_messages import (
     CostView,
@@ -513,11 +515,14 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "purpose": "",
             "origin": None,
             "has_handed_over": False,
+            "attempt": None,
         },
+        NodeHistory: {"suspects": (), "reasons": ()},
+        Trial: {"followers": ()},
         LeaseUpdate: {"predecessor": "", "predecessor_silent_s": 0.0},
         RunView: {"step": 0, "mirrored_step": None, "round": None, "drain_obstacle": ""},
         RunStatus: {"cancel_cause": None, "purpose": "", "excluded": (), "absences": ()},
-        RoundAssignment: {"purpose": "", "history": None, "absences": ()},
+        RoundAssignment: {"purpose": "", "history": None, "absences": (), "decision": None},
         NodeOffer: {
             "keep_alive_s": 0.0,
             "replica": None,
@@ -527,6 +532,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "last_round": None,
             "trained_rounds": 0,
             "was_spare": False,
+            "release": "",
         },
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED, "is_main": None},

@@ -36,3 +36,4 @@ def test_a_torch_backend_withdraws_the_failure_that_a_peer_reported_first():
     for node in nodes:
         node.leave()
     assert [(each.purpose, each.restart_count) for each in rounds] == [(COLD_RETRY, 0)] * 2
+    assert rounds[0].decision == rounds[1].decision and rounds[0].decision.is_cold

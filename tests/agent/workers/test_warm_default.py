@@ -17,14 +17,14 @@ pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("warm_script.py").read_text()
 OPTIONS = "--checkpoint-dir=run1", "--max-restarts=1", "--log-dir=logs"
 LAUNCHER = """
-import sys
+import os, sys
 from procguard.agent.command_line.cli import main
 from procguard.agent.workers import warm_policy, warm_restarts
 
 # Other tests compete for the CPU and the memory.
 warm_policy.BUSY_SHARE, warm_restarts.spare_bytes = 0.8, lambda *_: 1 << 40
 if "hangs" in sys.argv:
-    warm_policy.HANG_S_MIN = 5
+    os.environ["PROCGUARD_TIMEOUT_SEC"] = "30"
 main()
 """
 REASONS = {

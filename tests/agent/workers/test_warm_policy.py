@@ -9,6 +9,7 @@ from procguard.agent.command_line.options import parse
 from procguard.agent.group import machine
 from procguard.agent.workers.warm_policy import Duty, Facts, WarmPolicy, rest_s, uses_standby
 from procguard.client.rendezvous.rounds import Node, Round
+from procguard.wire.recovery_messages import Decision
 from procguard.wire.rendezvous_messages import CancelKind
 
 GIB = 1 << 30
@@ -20,12 +21,11 @@ def plan_of(options="--checkpoint-dir=/run1", **environment):
 
 
 def policy_after(*history, options="--checkpoint-dir=/run1"):
-    """The first attempt reaches its first step after 100 s."""
     policy = WarmPolicy(plan_of(options))
-    policy.observe(Facts(), 0.0)
-    policy.attempt_began(0.0, is_warm=False)
+    policy.observe(Facts())
+    policy.attempt_began(is_warm=False)
     for facts in history:
-        policy.observe(facts, 100.0)
+        policy.observe(facts)
     return policy
 
 
@@ -74,29 +74,25 @@ def test_the_memory_that_a_released_standby_frees_does_not_start_another():
 
 def test_a_warm_attempt_is_on_trial_until_its_first_step():
     policy = policy_after(TRAINING)
-    policy.attempt_began(500.0, is_warm=True)
+    policy.attempt_began(is_warm=True)
     for facts, expected in [
-        (Facts(idle_s=199), (True, False)),
-        (Facts(idle_s=201), (True, True)),
-        (TRAINING._replace(idle_s=999), (False, False)),
-        (TRAINING._replace(difference="differs"), (True, False)),
+        (Facts(), True),
+        (TRAINING, False),
+        (TRAINING._replace(difference="differs"), True),
     ]:
-        policy.observe(facts, 900.0)
-        assert (policy.is_on_trial, policy.is_hung) == expected
+        policy.observe(facts)
+        assert policy.is_on_trial == expected
 
 
-def test_a_job_stays_cold_after_a_cold_retry():
+@pytest.mark.parametrize(
+    ("decision", "duty"), [(Decision(is_cold=True), Duty.IMPORT), (Decision(frees_memory=True), Duty.RELEASE)]
+)
+def test_a_cold_attempt_keeps_the_standby_unless_memory_has_run_out(decision, duty):
     policy = policy_after(TRAINING)
-    policy.stay_cold()
-    policy.attempt_began(500.0, is_warm=False)
-    assert not policy.is_on_trial
-    policy.observe(TRAINING, 600.0)
-    assert (policy.duty, policy.obstacle) == (Duty.STAY_COLD, "a warm attempt has failed")
-
-
-def test_the_last_resume_that_a_snapshot_allows_is_cold():
-    assert policy_after(Facts(has_begun_resume=True)).obstacle
-    assert not policy_after(TRAINING._replace(has_begun_resume=True)).obstacle
+    policy.decision = decision
+    assert policy.obstacle and policy.duty is duty
+    policy.decision = Decision()
+    assert not policy.obstacle and policy.duty is Duty.IMPORT
 
 
 def test_the_standby_rests_only_if_it_competes_for_a_cpu():

@@ -47,8 +47,8 @@ with Checkpointer(None, model, optimizer, snapshot_every=1) as checkpointer:
     torch.distributed.barrier()
     if IS_WARM and HABIT == "fails":
         raise RuntimeError("only when warm")
-    while IS_WARM and HABIT == "hangs":
-        time.sleep(1)
+    if IS_WARM and HABIT == "hangs":
+        time.sleep(3600)
     for step in range(checkpointer.step, 6):
         train(model, optimizer, 2 if IS_WARM and HABIT == "differs" else 1)
         if step == 3 and not (RESTARTS or IS_WARM):

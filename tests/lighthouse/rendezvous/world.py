@@ -47,11 +47,13 @@ class World:
         self.nodes.kill(name)
         self.rejoin(origin)
 
-    def rejoin(self, origin=None, *, hands_over=True):
+    def rejoin(self, origin=None, *, hands_over=True, attempt=None):
         """Only the last node to stop its workers knows the ``origin``."""
         live = [name for name in self.members if name in self.run.nodes]
         for name in live:
-            self.report(name, offer=self._offer(name), origin=origin if name == live[-1] else None)
+            self.report(
+                name, offer=self._offer(name), origin=origin if name == live[-1] else None, attempt=attempt
+            )
         if hands_over:
             self.hand_over()
 

@@ -1,19 +1,35 @@
-"""The last rank computes a NaN in step ``argv[2]``. ``argv[1]`` is never, once or always."""
+"""The last rank computes a NaN in step ``argv[2]``. ``argv[1]`` is never, once or always.
+
+With ``node``, it does so only on the first node that it runs on. A third argument selects FSDP2.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
+import time
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 when, faulty_step = sys.argv[1], int(sys.argv[2])
 dist.init_process_group("gloo")
 rank, checkpointer = dist.get_rank(), None
 torch.manual_seed(0)
-model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 1)))
+model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 1))
+is_sharded = len(sys.argv) > 3
+if is_sharded:
+    fully_shard(model[0])
+    fully_shard(model)
+else:
+    model = nn.parallel.DistributedDataParallel(model)
+while Path("hold").exists():
+    time.sleep(0.05)
+marker = Path(f"injected-{os.getppid()}")
+is_lasting = when == "always" or (when == "node" and marker.exists())
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(rank)
 if when != "never":
@@ -22,8 +38,8 @@ if when != "never":
     checkpointer = Checkpointer(None, model, optimizer)
 for step in range(checkpointer.step + 1 if checkpointer else 1, 21):
     inputs = torch.randn(4, 8)
-    if (step, rank) == (faulty_step, 2) and (when == "always" or not Path("injected").exists()):
-        Path("injected").touch()
+    if (step, rank) == (faulty_step, 2) and (is_lasting or not any(Path().glob("injected-*"))):
+        marker.touch()
         inputs *= torch.nan
     optimizer.zero_grad()
     model(inputs).square().mean().backward()
@@ -32,6 +48,7 @@ for step in range(checkpointer.step + 1 if checkpointer else 1, 21):
         checkpointer.end_step()
 if checkpointer:
     checkpointer.close()
-Path(f"{when}-{rank}").write_text(repr(nn.utils.parameters_to_vector(model.parameters()).tolist()))
+weights = [(each.full_tensor() if is_sharded else each).tolist() for each in model.parameters()]
+Path(f"{when}-{rank}").write_text(repr(weights))
 dist.barrier()
 dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""Three ranks on two nodes, with default settings."""
+"""Three ranks on several nodes, with default settings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 from procguard.cli.stored_report import stored_report
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.harness.job import TORCHRUN
-from tests.harness.ports import master_port
+from tests.harness.ports import master_port, reserve_ports
 
 pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("script.py")
@@ -57,3 +57,31 @@ def test_a_nan_that_returns_is_named_with_the_last_finite_checkpoint(job):
             r"NaN at step 10, also when .* finite checkpoint is \S+step-(\d+)", " ".join(text.split())
         )
         assert not CheckpointDirectory(job.directory / "run").merits(int(found[1])).non_finite
+
+
+def launch_with_spare(job, *arguments):
+    job.write("hold")
+    options = "--nnodes=3", "--checkpoint-dir=run", "--local-addr=127.0.0.1"
+    options += (f"--rdzv-conf=lighthouse_port={reserve_ports()}",)
+    nodes = [job.launch(SCRIPT, *options, arguments=arguments) for _ in range(4)]
+    job.until(lambda: any("is a spare" in node.output for node in nodes))
+    (job.directory / "hold").unlink()
+    assert [node.wait(600) for node in nodes] == [0] * 4, job.logs()
+    return "".join(node.output for node in nodes)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("wrapper", [(), ("fsdp2",)], ids=["ddp", "fsdp2"])
+def test_a_spare_replaces_the_node_whose_own_gradients_are_nan(job, wrapper):
+    assert "because its own gradients were NaN" in launch_with_spare(job, "node", 10, *wrapper)
+    arguments = "never", 0, *wrapper
+    job.launch(SCRIPT, "--standalone", "--nproc-per-node=3", arguments=arguments, launcher=TORCHRUN).finish()
+    assert (job.directory / "node-0").read_text() == (job.directory / "never-0").read_text()
+
+
+@pytest.mark.release
+def test_a_nan_that_follows_its_rank_to_the_spare_clears_the_node(job):
+    output = launch_with_spare(job, "always", 10)
+    assert (
+        "rank 2 failed on every node" in output and "also when it was repeated. Training continues" in output
+    )

@@ -125,3 +125,24 @@ def test_training_continues_if_no_restart_is_allowed(tmp_path, launcher, caplog)
 def test_a_nan_that_the_first_attempt_would_have_seen_earlier_is_another_fault(step, is_sampled, effect):
     rules = NanRules(10, Incident(10, 15))
     assert type(rules.found_nan(step, has_saved_state=True, is_sampled=is_sampled)) is effect
+
+
+@pytest.mark.parametrize("is_source", [True, False])
+def test_a_repeated_step_shows_whether_the_nan_began_in_this_ranks_backward_pass(
+    tmp_path, launcher, is_source
+):
+    for retries_nan in (False, True):
+        launcher.begin_attempt(has_buffers=True, retries_nan=retries_nan)
+        model = nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with suppress(Crash), Checkpointer(tmp_path, model, optimizer, snapshot_every=4) as saver:
+            for step in range(saver.step + 1, 13):
+                optimizer.zero_grad()
+                model(
+                    torch.full([4], torch.nan if step == 6 and is_source else 1.0)
+                ).square().sum().backward()
+                if step == 6:  # as the average with another rank would
+                    model.weight.grad.fill_(torch.nan)
+                optimizer.step()
+                saver.end_step()
+    assert len(launcher.reasons) == 2 and launcher.nan_gradients == {0: is_source}

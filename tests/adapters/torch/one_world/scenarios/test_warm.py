@@ -19,6 +19,6 @@ under_torchrun = scenarios.under_torchrun
 def test_a_warm_restart_changes_nothing(front_end, job, under_torchrun):
     options = *scenarios.ONE_NODE, *scenarios.options_of(front_end), "--log-dir=logs"
     output = job.launch(scenarios.script_of(front_end), *options, FAULT="warm").finish()
-    assert "warm start" in launcher_events(job.directory) and "restarts are cold" not in output
+    assert "warm start" in launcher_events(job.directory) and "retried cold" not in output
     assert scenarios.resumed_step(job)
     assert scenarios.results_in(job.directory) == under_torchrun(front_end)

@@ -1,0 +1,1 @@
+"""Simulates 54 days of one world under the real recovery policy. Everything around the policy is a model."""
