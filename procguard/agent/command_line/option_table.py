@@ -86,7 +86,7 @@ OPTIONS = (
         COMMON,
         "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
         "[default: 0; with --replicas, or with --checkpoint-dir once the job has a snapshot, 3 in a row that "
-        "commit no step]",
+        "commit no step, or more as for --stalled-restarts]",
         values.integer(0),
         "0",
         "N",
@@ -189,7 +189,8 @@ OPTIONS = (
         "stalled-restarts",
         FAILURES,
         "Fail after N consecutive restarts without a new step (0 disables the limit). Workers report "
-        "steps through report_progress(), a Checkpointer or a Manager.  [default: 3]",
+        "steps through report_progress(), a Checkpointer or a Manager.  [default: 3; without --replicas, "
+        "also retry for as long as the job has trained, up to 15 minutes]",
         values.integer(0),
         "3",
         "N",
