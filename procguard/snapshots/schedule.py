@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from datetime import timedelta
 from math import inf
+from statistics import median
 from typing import NamedTuple
 
 from procguard.snapshots.mirrors.schedule import Pace
@@ -144,7 +145,8 @@ class Schedule:
         if self._snapshot_every is not None:
             skip_snapshot = self._snapshot_every == 0 or step % self._snapshot_every != 0
         else:
-            cost_s = sum(self._costs) / max(1, len(self._costs))
+            # With a mean, one slow snapshot would delay the next three, and a failure would lose more steps.
+            cost_s = median(self._costs) if self._costs else 0.0
             skip_snapshot = cost_s > self._overhead * (now - self._copied_at)
             skip_snapshot |= not self._pace.allows_copy(now, self._copy_s)
         return Vote(skip_snapshot, is_writer and now >= self._due_at)

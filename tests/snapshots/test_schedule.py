@@ -47,6 +47,13 @@ def test_a_background_copy_is_charged_what_it_adds_to_the_step_although_the_host
     assert OVERHEAD / 2 < (len(taken) - 3) * slowdown_s / total_s <= OVERHEAD
 
 
+def test_one_slow_snapshot_does_not_delay_the_next():
+    schedule = Schedule([0, 1], None, NEVER, 0.0)
+    for cost_s in (0.02, 0.02, 0.5):
+        schedule.record_snapshot_cost(cost_s)
+    assert not schedule.vote(1, 1.0, is_writer=True).skip_snapshot
+
+
 def test_a_long_background_copy_that_slows_nothing_is_skipped_only_to_measure_a_step_without_it():
     taken, _ = snapshot_steps(0.0, copy_s=0.9)
     assert 940 < len(taken) < 1000
