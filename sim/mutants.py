@@ -263,14 +263,14 @@ def _rounds_of_cut_off() -> list[Violation]:
 MUTANTS = (
     Mutant(
         "a round exceeds max_nodes",
-        "lighthouse.rendezvous.formation:decide",
-        "incumbents_first[: limits.max_nodes]",
-        "incumbents_first",
+        "lighthouse.recovery.nodes:place",
+        "wanted[: cluster.max_nodes]",
+        "wanted",
         _rounds,
     ),
     Mutant(
         "a round forms below min_nodes",
-        "lighthouse.rendezvous.formation:decide",
+        "lighthouse.rendezvous.formation:reason_to_wait",
         "if have < limits.min_nodes:",
         "if have < 1:",
         _rounds,

@@ -32,14 +32,14 @@ _KINDS_BY_SIGNAL |= {each.name: CancelKind.WORKER_TERMINATED for each in PREEMPT
 class Phase(Enum):
     JOINING = auto()
     """Waiting for the rendezvous to complete."""
-    PAUSED = auto()
-    """The round has formed, but its workers start later."""
     RUNNING = auto()
     STOPPING = auto()
     FINISHED = auto()
     """All local workers have succeeded. A failure on another node can still cause a restart."""
     ENDED = auto()
     """The terminal state, in which all events are ignored."""
+    PAUSED = auto()
+    """Between ``JOINING`` and ``RUNNING``: the round has formed, but its workers start later."""
 
 
 class OutcomeKind(Enum):

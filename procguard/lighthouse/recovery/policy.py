@@ -72,11 +72,12 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     retries_nan = previous.retries_nan
     if report.has_nan:
         retries_nan = has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
+    has_same_nodes = set(placement.nodes) == set(cluster.members)
     can_waiting_help = attempt.has_failed and not (has_moved or report.has_nan)
     decision = Decision(
         pause_s=limits.pause_s(history) if can_waiting_help else 0.0,
         is_cold=history.incident.has_failed_warm or history.standby_blamed_s > 0,
-        is_cold_retry=attempt.has_failed_warm and set(placement.nodes) == set(cluster.members),
+        is_cold_retry=attempt.has_failed_warm and has_same_nodes and not report.ran_out_of_memory,
         frees_memory=history.buffers_blamed_s > 0 and attempt.is_decision_shared,
         retries_nan=retries_nan and attempt.is_decision_shared,
         has_spare=has_spare,

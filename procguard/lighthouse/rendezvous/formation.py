@@ -36,10 +36,10 @@ class Candidate(NamedTuple):
     """The node's rank in the previous round, or None for a new node."""
 
 
-def decide(
+def reason_to_wait(
     candidates: Sequence[Candidate], absent: Sequence[str], limits: RunLimits, *, wait_expired: bool
-) -> tuple[str, ...] | RoundWaiting:
-    """Return the names of the next round's nodes in rank order, or the reason why it cannot form yet.
+) -> RoundWaiting | None:
+    """Return why the next round cannot form yet, or None if it can.
 
     Args:
         candidates: the nodes that have asked to join, in order of arrival.
@@ -56,7 +56,7 @@ def decide(
     is_first = all(candidate.last_rank is None for candidate in ready)
     if is_first and have < limits.max_nodes and limits.last_call_s > 0 and not wait_expired:
         return RoundWaiting(RoundReason.LAST_CALL, have, limits.max_nodes, ())
-    return assign_ranks(by_precedence(ready)[: limits.max_nodes])
+    return None
 
 
 def by_precedence(nodes: Sequence[Candidate]) -> list[Candidate]:

@@ -16,7 +16,13 @@ from typing import NamedTuple
 
 from procguard.lighthouse.recovery import policy
 from procguard.lighthouse.recovery.nodes import Cluster
-from procguard.lighthouse.rendezvous.formation import Candidate, by_precedence, decide, should_grow
+from procguard.lighthouse.rendezvous.formation import (
+    Candidate,
+    assign_ranks,
+    by_precedence,
+    reason_to_wait,
+    should_grow,
+)
 from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.store import Store
 from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection, clipped
@@ -411,9 +417,9 @@ class Run:
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
             for name, offer in requesting.items()
         ]
-        outcome = decide(candidates, self._absent(live, requesting), limits, wait_expired=wait_expired)
-        if isinstance(outcome, RoundWaiting):
-            return outcome
+        absent = self._absent(live, requesting)
+        if waiting := reason_to_wait(candidates, absent, limits, wait_expired=wait_expired):
+            return waiting
         ready = [candidate for candidate in by_precedence(candidates) if not candidate.suspect]
         chosen = self._apply_policy([candidate.name for candidate in ready], requesting, limits)
         self._excluded = chosen.placement.history.excluded
@@ -422,10 +428,10 @@ class Run:
         awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
         names = set(chosen.placement.nodes)
         wanted = [candidate for candidate in ready if candidate.name in names]
-        outcome = decide(wanted, awaited, limits._replace(last_call_s=0.0), wait_expired=wait_expired)
-        if isinstance(outcome, RoundWaiting):
-            return outcome
-        return chosen._replace(placement=chosen.placement._replace(nodes=outcome))
+        without_last_call = limits._replace(last_call_s=0.0)
+        if waiting := reason_to_wait(wanted, awaited, without_last_call, wait_expired=wait_expired):
+            return waiting
+        return chosen._replace(placement=chosen.placement._replace(nodes=assign_ranks(wanted)))
 
     def _apply_policy(
         self, ready: list[str], offers: Mapping[str, NodeOffer], limits: RunLimits
