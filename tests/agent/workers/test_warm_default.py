@@ -33,7 +33,7 @@ REASONS = {
     "variable": "changed PYTORCH_JIT",
     "hangs": "no progress",
 }
-FIRST, WARM, COLD = [False, 0, 0], [True, 1, 3], [False, 1, 3]
+FIRST, WARM, COLD = [False, 0, 0], [True, 1, 2], [False, 1, 2]
 """Whether an attempt is warm, its restart count, and the step from which it resumes."""
 
 
@@ -57,7 +57,7 @@ def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
     _, console = launcher.communicate(600)
     assert launcher.returncode == 0, console
     assert attempts(job) == [FIRST, WARM] + [COLD] * (habit != "none")
-    assert REASONS.get(habit, "Resumed from step 3") in console
+    assert REASONS.get(habit, "Resumed from step 2") in console
     assert "--warm-restart" not in console
 
 
