@@ -66,7 +66,7 @@ class ScriptNumbers:
         if not restarted:
             return ""
         return (
-            f"The restart has set back {join_names(restarted, NAMES_MAX)}. That matters only if training or "
+            f"Resuming has set back {join_names(restarted, NAMES_MAX)}. That matters only if training or "
             "its results depend on such a number. procguard-run --rehearse tests that."
         )
 
