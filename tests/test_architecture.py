@@ -40,6 +40,7 @@ PURE = {
     "arrays.dtensors",
     "snapshots.trainings.identity",
     "rehearsal.comparison",
+    "rehearsal.file_comparison",
     "rehearsal.numbering",
     "rehearsal.plan",
     "rehearsal.records",

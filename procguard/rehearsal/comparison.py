@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from procguard.rehearsal.numbering import first_resumed
-from procguard.rehearsal.records import Output, Run, Update
+from procguard.rehearsal.records import Run, Update
 
 WEIGHTS = "weights"
 BATCHES = "batches"
@@ -24,14 +24,6 @@ class Difference(NamedTuple):
     rank: int
     aspects: list[str]
     """Names such as ``BATCHES``. Empty if the resume began with weights that the job never had."""
-
-
-class OutputComparison(NamedTuple):
-    equal: list[str]
-    problems: list[str]
-    skipped: list[str]
-    """Logs, and files that differ between the references."""
-    extra: list[str]
 
 
 def reproducible_aspects(references: Sequence[Run]) -> list[str]:
@@ -89,30 +81,3 @@ def _first_difference_of(
         if WEIGHTS in differing or (differing and WEIGHTS not in aspects and not is_doubtful):
             return Difference(update.number, rank, differing)
     return None
-
-
-def compare_outputs(references: Sequence[Run], run: Run) -> OutputComparison:
-    first = references[0].outputs
-    second = references[-1].outputs
-    result = OutputComparison([], [], [], sorted(run.outputs.keys() - first.keys()))
-    for name, expected in sorted(first.items()):
-        if expected.is_log or name not in second:
-            result.skipped.append(name)
-        elif name not in run.outputs:
-            result.problems.append(f"{name} is missing")
-        elif part := _first_other_part(expected, second[name], run.outputs[name]):
-            result.problems.append(f"{name} differs in {part}")
-        elif expected == second[name]:
-            result.equal.append(name)
-        else:
-            result.skipped.append(name)
-    return result
-
-
-def _first_other_part(first: Output, second: Output, actual: Output) -> str:
-    if first != second and first.parts.keys() != actual.parts.keys():
-        return ""  # in a log with repeated steps, the lines cannot be paired
-    for name in first.parts | actual.parts:
-        if first.parts.get(name) == second.parts.get(name) != actual.parts.get(name):
-            return name
-    return ""

@@ -6,6 +6,9 @@ import enum
 
 from msgspec import Struct
 
+CHECKSUM = "#"
+"""Begins a text that stands for a value, such as a tensor or a generator."""
+
 
 class FaultKind(enum.Enum):
     KILL = "Kill"
@@ -50,7 +53,7 @@ class Update(Struct):
     """Whether a resume began with weights that the job never had, so that ``number`` is only assumed."""
     begins_epoch: bool = False
     variables: dict[str, str] = {}
-    """The script's variables that have changed since this process's previous update."""
+    """The script's variables that have changed since the previous update. One that is gone is empty."""
     snapshot_bytes: int = 0
     pause_s: float = 0.0
     """The size and the duration of the snapshot before this update, if there was one."""
@@ -67,9 +70,13 @@ class Attempt(Struct):
 
 
 class Output(Struct, frozen=True):
-    """An output file, as checksums of its tensors, its fields or its lines."""
+    """An output file, as its named values or as its lines. Tensors and long values are checksums."""
 
-    parts: dict[str, int]
+    parts: dict[str, str] = {}
+    lines: list[str] = []
+    times: list[str] = []
+    """The values and lines that are taken for times, and never count as a difference."""
+    has_tensors: bool = False
     is_log: bool = False
     """Whether it records times, so that no two runs can be expected to agree."""
 

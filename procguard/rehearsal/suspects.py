@@ -7,10 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from procguard.rehearsal.numbering import first_resumed
-from procguard.rehearsal.records import Run, Update
-
-CHECKSUM = "#"
-"""Begins the value of a tensor, a module, a generator or a text."""
+from procguard.rehearsal.records import CHECKSUM, Run, Update
 
 
 class Suspect(NamedTuple):
@@ -59,7 +56,8 @@ def _at_resume(expected: Sequence[Update], updates: Sequence[Update]) -> Iterato
     history = defaultdict[str, list[str]](list)
     for update in expected:
         for label, value in update.variables.items():
-            history[label].append(value)
+            if value and history[label][-1:] != [value]:
+                history[label].append(value)
     resumed = first_resumed(updates).number
     wanted = _values_at(expected, resumed)
     last = min(updates[-1].number, len(expected))
@@ -83,12 +81,14 @@ def _values_at(updates: Sequence[Update], number: int) -> dict[str, str]:
     for update in updates:
         if update.number <= number:
             values |= update.variables
-    return values
+    return {label: value for label, value in values.items() if value}
 
 
 def _differing(first: Sequence[Update], second: Sequence[Update]) -> set[str]:
-    pairs = zip(first, second, strict=False)
-    return {label for one, other in pairs for label, _ in one.variables.items() ^ other.variables.items()}
+    labels: set[str] = set()
+    for one, other in zip(first, second, strict=False):
+        labels.update(label for label, _ in one.variables.items() ^ other.variables.items())
+    return labels
 
 
 def _without_members(suspects: Sequence[Suspect]) -> list[Suspect]:

@@ -11,11 +11,13 @@ from math import prod
 from pathlib import Path
 from typing import IO, Any
 
+from procguard.rehearsal.records import CHECKSUM
+
 CHUNK_BYTES = 8 << 20
 HEADER_BYTES_MAX = 100 << 20
 
 
-def tensors_in(path: Path) -> dict[str, int] | None:
+def tensors_in(path: Path) -> dict[str, str] | None:
     """Return a checksum of each tensor by its name, or None if the file has another format."""
     try:
         if path.suffix == ".safetensors":
@@ -41,7 +43,7 @@ def leaves_of(value: Any, name: str = "", ancestors: tuple[int, ...] = ()) -> It
     if id(value) in ancestors:
         return
     ancestors += (id(value),)
-    if isinstance(value, _Inert) and not value.is_tensor:
+    if isinstance(value, _Inert) and not (value.is_tensor or value.is_array):
         for member in (value.items, value.arguments, value.state):
             yield from leaves_of(member, name, ancestors)
     elif isinstance(value, (dict, list, tuple)):
@@ -53,7 +55,7 @@ def leaves_of(value: Any, name: str = "", ancestors: tuple[int, ...] = ()) -> It
         yield name, value
 
 
-def _safetensors(path: Path) -> dict[str, int]:
+def _safetensors(path: Path) -> dict[str, str]:
     checksums = {}
     with path.open("rb") as file:
         header = json.loads(file.read(min(HEADER_BYTES_MAX, int.from_bytes(file.read(8), "little"))))
@@ -63,7 +65,7 @@ def _safetensors(path: Path) -> dict[str, int]:
             start, stop = entry["data_offsets"]
             file.seek(first_byte + start)
             layout = f"{entry['dtype']} {entry['shape']}".encode()
-            checksums[name] = zlib.crc32(layout, file_checksum(file, stop - start))
+            checksums[name] = f"{CHECKSUM}{zlib.crc32(layout, file_checksum(file, stop - start))}"
     return checksums
 
 
@@ -83,6 +85,10 @@ class _Inert:
     @property
     def is_tensor(self) -> bool:
         return type(self).__name__.startswith(("_rebuild_tensor", "_rebuild_qtensor"))
+
+    @property
+    def is_array(self) -> bool:
+        return type(self).__name__ == "_reconstruct"
 
     def __setstate__(self, state: Any) -> None:
         self.state = state
@@ -104,17 +110,23 @@ class _InertUnpickler(pickle.Unpickler):
         return storage
 
 
-def _torch_tensors(archive: zipfile.ZipFile) -> dict[str, int]:
+def _torch_tensors(archive: zipfile.ZipFile) -> dict[str, str]:
     root = archive.namelist()[0].partition("/")[0]
     if f"{root}/data.pkl" not in archive.namelist():  # such as NumPy's
-        return {member.filename: member.CRC for member in archive.infolist()}
+        return {member.filename: f"{CHECKSUM}{member.CRC}" for member in archive.infolist()}
     with archive.open(f"{root}/data.pkl") as file:
         content = _InertUnpickler(file).load()
-    return {
-        name or "its tensor": _tensor_checksum(archive, root, leaf)
-        for name, leaf in leaves_of(content)
-        if isinstance(leaf, _Inert)
-    }
+    values = {}
+    for name, leaf in leaves_of(content):
+        if isinstance(leaf, _Inert) and leaf.is_array:
+            values[name or "its array"] = (
+                f"{CHECKSUM}{zlib.crc32(ascii(list(leaves_of(leaf.state))).encode())}"
+            )
+        elif isinstance(leaf, _Inert):
+            values[name or "its tensor"] = f"{CHECKSUM}{_tensor_checksum(archive, root, leaf)}"
+        elif type(leaf) in (int, float) and "." not in name:  # deeper numbers are a framework's bookkeeping
+            values[name or "its value"] = str(leaf)
+    return values
 
 
 def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int:

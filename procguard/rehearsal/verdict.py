@@ -8,6 +8,7 @@ from statistics import median
 
 from procguard.rehearsal import comparison
 from procguard.rehearsal.comparison import BATCHES, INITIAL_WEIGHTS, LENGTH, RATES, WEIGHTS, Difference
+from procguard.rehearsal.file_comparison import compare_files
 from procguard.rehearsal.numbering import first_resumed
 from procguard.rehearsal.records import Fault, FaultKind, Run
 from procguard.rehearsal.suspects import find_suspects
@@ -18,6 +19,10 @@ SEEDS = "Seed torch, NumPy and random at the top of the script, on every rank."
 KERNELS = (
     "To compare the weights too, seed every generator, call torch.use_deterministic_algorithms(True), turn "
     "off cudnn.benchmark, and set CUBLAS_WORKSPACE_CONFIG=:4096:8. The real job needs none of these."
+)
+OTHER_BATCH = (
+    "If no variable explains the batch, look for state in the loader, its dataset or its workers, and for "
+    "warnings about the data in with-faults/console.log."
 )
 _PLACES = {
     FaultKind.KILL: "a kill inside",
@@ -84,6 +89,8 @@ class Verdict:
                 self._add(heading, f"no update differs after {origin}.")
             elif difference.aspects:
                 self._report(heading, f"{self._describe(difference)}, after {origin}.", count)
+                if BATCHES in difference.aspects:
+                    self._add("", OTHER_BATCH)
             else:
                 self._report_lost_weights(heading, difference.rank, count)
             if difference is not None:
@@ -135,19 +142,25 @@ class Verdict:
     def _compare_outputs(self) -> bool:
         if WEIGHTS not in self._aspects:  # two references may agree by chance, as in their best epoch
             return True
-        files = comparison.compare_outputs(self._references, self._run)
+        files = compare_files(self._references, self._run)
         if files.problems:
             self._report("Files", f"{join_names(files.problems, NAMES_MAX)}.", self._run.faults)
-        elif files.equal:
-            self._add("Files", f"equal: {join_names(files.equal, NAMES_MAX)}.")
+        elif files.unpaired_tensors:
+            self.outcome = Outcome.INCONCLUSIVE
+            names = join_names(files.unpaired_tensors, NAMES_MAX)
+            self._add("Files", f"these have other names in each run: {names}. Give them fixed names.")
+        elif files.equal or files.similar:
+            self._add("Files", "none differs in its results.")
         else:
-            self._add("Files", "none compared. Have the script write its results to {out}, with fixed names.")
-        if files.skipped:
-            self._add(
-                "", f"Left out, as logs or as different in each run: {join_names(files.skipped, NAMES_MAX)}."
-            )
-        if files.extra:
-            self._add("", f"Written only in the run with faults: {join_names(files.extra, NAMES_MAX)}.")
+            self._add("Files", "none compared. Have the script write its results to {out}.")
+        for title, listed in (
+            ("Equal", files.equal),
+            ("Equal except for times, added lines, or what varies in each run", files.similar),
+            ("Not compared", files.skipped),
+            ("Written only in the run with faults", files.extra),
+        ):
+            if listed:
+                self._add("", f"{title}: {join_names(listed, NAMES_MAX)}.")
         return not files.problems
 
     def _report(self, heading: str, text: str, faults: int) -> None:

@@ -10,7 +10,9 @@ from procguard.agent.command_line.options import parse
 from procguard.errors import UsageError
 from procguard.rehearsal import launches
 from procguard.rehearsal.directory import RunDirectory
+from procguard.rehearsal.file_comparison import compare_files
 from procguard.rehearsal.outputs import read_outputs
+from procguard.rehearsal.records import Run
 
 
 @pytest.mark.parametrize(
@@ -19,6 +21,10 @@ from procguard.rehearsal.outputs import read_outputs
         ('{"accuracy": 0.9, "train_runtime": 1}', '{"train_runtime": 7, "accuracy": 0.9}', True),
         ('{"accuracy": 0.9, "train_runtime": 1}', '{"accuracy": 0.8, "train_runtime": 1}', False),
         ("1 0.5\n2 0.4\n", "1 0.5\n2 0.4\n2 0.4\n", True),
+        ("epoch 1\nepoch 2\n", "epoch 1\nresuming\nepoch 2\n", True),
+        ("cat\ndog\ncat\n", "cat\ndog\ndog\n", False),
+        ('{"took": 3}', '{"took": 1}', True),
+        ('{"duration_loss": 0.1}', '{"duration_loss": 0.7}', False),
         ("12:00 loss 0.5\n", "12:01 loss 0.5\n12:01 resumed\n", True),
         ("step,time\n1,0\n2,0\n", "step,time\n1,0\n2,4\n", True),
         ("took 0.1s\nbest epoch 1\n", "took 0.7s\nbest epoch 1\n", True),
@@ -29,7 +35,8 @@ def test_times_and_repeated_lines_are_left_out(tmp_path, first, second, is_equal
     (tmp_path / "first").write_text(first)
     (tmp_path / "second").write_text(second)
     outputs = read_outputs(tmp_path)
-    assert (outputs["first"] == outputs["second"]) == is_equal
+    reference, run = (Run([], outputs={"file": outputs[name]}) for name in ("first", "second"))
+    assert bool(compare_files([reference], run).problems) != is_equal
 
 
 def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
@@ -48,6 +55,16 @@ def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
     assert outputs["plain"] == outputs["view"] != outputs["different"]
     assert list(outputs["plain"].parts) == ["weight"] and len(outputs["module"].parts) == 2
     assert not (tmp_path / "made").exists()
+
+
+def test_arrays_and_scores_beside_the_tensors_count_and_need_a_fixed_name(tmp_path):
+    torch = pytest.importorskip("torch")
+    for value in (1, 2):
+        torch.save({"best": value, "array": torch.full([3], value).numpy()}, tmp_path / f"{value}.pt")
+    outputs = read_outputs(tmp_path)
+    assert dict(outputs["1.pt"].parts.items() ^ outputs["2.pt"].parts.items()).keys() == {"best", "array"}
+    references = [Run([], outputs={name: output}) for name, output in outputs.items()]
+    assert compare_files(references, Run([])).unpaired_tensors == ["1.pt"]
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,8 @@ class Tracer:
             for label, value in self._variables.items()
             if self._recorded_variables.get(label) != value
         }
-        self._recorded_variables |= update.variables
+        update.variables |= dict.fromkeys(self._recorded_variables.keys() - self._variables.keys(), "")
+        self._recorded_variables = self._variables
         update.snapshot_bytes = self.snapshot_bytes
         update.pause_s = self.pause_s
         self.snapshot_bytes = 0

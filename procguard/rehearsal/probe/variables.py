@@ -15,7 +15,7 @@ import torch
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.script.walk import script_variables
 from procguard.rehearsal.probe.checksums import SAMPLE_ELEMENTS, sampled_checksum
-from procguard.rehearsal.suspects import CHECKSUM
+from procguard.rehearsal.records import CHECKSUM
 
 DEPTH_MAX = 4
 VARIABLES_MAX = 3000
@@ -54,7 +54,7 @@ def _describe(value: Any) -> str:
     if kind is str:  # it may be a secret
         return _checksum(value)
     if issubclass(kind, (list, dict, set, deque)):
-        return f"{len(value)} items"
+        return f"length {len(value)}"
     if kind is torch.Tensor and value.numel() == 1:
         return str(value.item())
     if issubclass(kind, _HOLDS_TENSORS):

@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 import torch
 
 from procguard.adapters.torch.state.graph import ObjectGraph
+from procguard.adapters.torch.state.script.numbers import ScriptNumbers
 
 SCRIPT = """
 import os, time, types, torch
@@ -60,3 +61,15 @@ def test_only_attributes_that_can_hide_state_count_as_unexamined(tmp_path):
     model.draw = partial(next, iter([1, 2]))
     with (tmp_path / "log").open("w") as model.log:
         assert ObjectGraph({"model": model}).unexamined == ["model.draw (partial)"]
+
+
+def test_a_counter_over_several_trainings_is_named():
+    first, second, resumed = ScriptNumbers(), ScriptNumbers(), ScriptNumbers()
+    totals = {"steps": 0}
+    for training in first, second:
+        training.batch_fetched()
+        totals["steps"] += 20
+    resumed.load(second.save())
+    totals["steps"] = 0
+    resumed.batch_fetched()
+    assert "`totals['steps']` (test_restart_messages.py) from 40 to 0" in resumed.take_message()

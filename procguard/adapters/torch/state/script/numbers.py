@@ -19,6 +19,9 @@ WATCHED_STEPS = 10
 FRAMEWORKS = frozenset(["torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "deepspeed"])
 """The objects of these packages are saved, or else named by ``ForgottenState``."""
 
+_first_values: dict[str, str] = {}
+"""Each number at the start of this process's first training. A restart skips the finished trainings."""
+
 
 class ScriptNumbers:
     """A number has started over if a resumed process begins with the same value as the earlier one did.
@@ -34,12 +37,12 @@ class ScriptNumbers:
 
     def batch_fetched(self) -> None:
         if self._initial is None:
-            self._initial = _read()
+            self._begin()
 
     def step_ended(self) -> None:
         """A loop without batches is first seen inside its body, so drop its periodic values."""
         if self._initial is None:
-            self._initial = _read()
+            self._begin()
             self._steps_to_watch = WATCHED_STEPS
         elif self._steps_to_watch:
             self._steps_to_watch -= 1
@@ -49,7 +52,7 @@ class ScriptNumbers:
             self._changed = changed
 
     def save(self) -> str:
-        """Return the initial and the current value of each changed number, as JSON."""
+        """Return the initial values and the current value of each changed number, as JSON."""
         return json.dumps(dict(list(self._changes().items())[:NUMBERS_MAX]))
 
     def load(self, record: str) -> None:
@@ -57,11 +60,11 @@ class ScriptNumbers:
 
     def take_message(self) -> str:
         """Call after ``step_ended``. Returns a line once per resume, if any number has started over."""
-        restarted = [
-            f"{label} from {saved} to {initial}"
-            for label, (initial, saved) in self._saved.items()
-            if (self._initial or {}).get(label) == initial
-        ]
+        restarted = []
+        for label, (*initial, saved) in self._saved.items():
+            current = (self._initial or {}).get(label)
+            if current in initial and current != saved:
+                restarted.append(f"{label} from {saved} to {current}")
         self._saved = {}
         if not restarted:
             return ""
@@ -70,11 +73,16 @@ class ScriptNumbers:
             "its results depend on such a number. procguard-run --rehearse tests that."
         )
 
+    def _begin(self) -> None:
+        self._initial = _read()
+        for label, value in self._initial.items():
+            _first_values.setdefault(label, value)
+
     def _changes(self) -> dict[str, list[str]]:
         if not self._initial:
             return {}
         return {
-            label: [self._initial[label], value]
+            label: [_first_values[label], self._initial[label], value]
             for label, value in _read().items()
             if value != "None" and self._initial.get(label, value) != value
         }
