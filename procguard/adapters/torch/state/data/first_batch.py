@@ -84,8 +84,8 @@ class FirstBatch:
             is_same = None if has_same_rows and not is_same else is_same
         if is_same is False:
             _log.warning(
-                "The training data has other contents than before the restart. If the script splits or "
-                "samples its dataset at random, seed that, or validation samples may now be trained on"
+                "The training data has other contents than before the restart. If each process splits or "
+                "samples the dataset differently, validation samples may now be trained on"
             )
             findings.data_compared(False)
         elif is_same:

@@ -280,7 +280,7 @@ def _compare_order(saved: int, replayed: int) -> None:
 def _report_other_order() -> None:
     _log.warning(
         "The training data comes in another order than before the restart, so this epoch repeats some "
-        "samples and omits others. Keep the data as it is, and seed whatever shuffles it"
+        "samples and omits others. Its files have changed, or it is shuffled differently in each process"
     )
     findings.data_compared(False)
 

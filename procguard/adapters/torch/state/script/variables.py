@@ -13,11 +13,13 @@ import torch
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.object_values import ObjectDecoder, ObjectEncoder
+from procguard.adapters.torch.state.script.shared_tensors import find_ties, restore_ties
 from procguard.adapters.torch.state.values import SCALARS, item_of
 from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
 _NAMES_KEY = "__procguard_initial_names__"
+_TIES_KEY = "__procguard_ties__"
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -67,11 +69,21 @@ class Variables:
         self._graph = ObjectGraph({}, excluded=[each for each in others if not is_plain(each)])
         keys = self._content if isinstance(self._content, dict) else ()
         self._initial_names = [key for key in keys if isinstance(key, str)]
+        self._others = others
         self._has_warned = False
+
+    def _modules(self) -> dict[str, torch.nn.Module]:
+        values = {f"other {index}": other for index, other in enumerate(self._others)}
+        if isinstance(self._content, dict):
+            values |= {f"own {key}": value for key, value in self._content.items() if type(key) is str}
+        return {name: value for name, value in values.items() if isinstance(value, torch.nn.Module)}
 
     def save(self) -> dict[str, Any]:
         content = dict(self._content) if isinstance(self._content, dict) else self._content
-        return {"content": ObjectEncoder(self._graph).encode(content), _NAMES_KEY: self._initial_names}
+        record = {"content": ObjectEncoder(self._graph).encode(content), _NAMES_KEY: self._initial_names}
+        if ties := find_ties(content, self._modules()):
+            record[_TIES_KEY] = ties
+        return record
 
     def load(self, record: Any) -> None:
         if not (isinstance(record, dict) and _NAMES_KEY in record):  # an earlier script's ``state_dict()``
@@ -83,6 +95,8 @@ class Variables:
             saved |= {key: live[key] for key in live if key in added_by_edit and key not in saved}
         if _merged(live, saved, keeps_missing=bool(decoder.lost)) is not live:
             decoder.lost.append(self._name)
+        if ties := record.get(_TIES_KEY):
+            restore_ties(live, self._modules(), ties)
         if decoder.lost and not self._has_warned:
             self._has_warned = True
             _log.warning(

@@ -1,0 +1,58 @@
+"""Keeps a tensor in ``state`` tied to the weight whose memory it shares, as those of ``state_dict()`` do.
+
+An average of the weights may cache such tensors. Restored as copies, they would stop following training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+DEPTH_MAX = 3
+ITEMS_MAX = 10_000
+
+
+def find_ties(content: Any, modules: Mapping[str, nn.Module]) -> dict[str, str]:
+    """Return the name of the parameter or buffer for each tensor in ``content`` that shares one."""
+    tensors = dict(_tensors_in(content))
+    if not tensors:
+        return {}
+    names = {_memory_of(weight): name for name, weight in _weights_of(modules)}
+    return {
+        path: names[memory] for path, tensor in tensors.items() if (memory := _memory_of(tensor)) in names
+    }
+
+
+def restore_ties(content: Any, modules: Mapping[str, nn.Module], ties: Mapping[str, str]) -> None:
+    weights = dict(_weights_of(modules))
+    for path, tensor in _tensors_in(content):
+        weight = weights.get(ties.get(path, ""))
+        if weight is not None and weight.shape == tensor.shape:
+            tensor.data = weight.detach()
+
+
+def _tensors_in(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
+    if type(value) is torch.Tensor and _has_memory(value):
+        yield path, value
+    elif isinstance(value, (dict, list, tuple)) and depth < DEPTH_MAX and len(value) <= ITEMS_MAX:
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if type(key) in (str, int) and isinstance(item, (torch.Tensor, dict, list, tuple)):
+                yield from _tensors_in(item, f"{path}[{key!r}]", depth + 1)
+
+
+def _weights_of(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
+    for prefix, module in modules.items():
+        for name, weight in (*module.named_parameters(), *module.named_buffers()):
+            if type(weight) in (torch.Tensor, nn.Parameter) and _has_memory(weight):
+                yield f"{prefix}.{name}", weight
+
+
+def _has_memory(tensor: torch.Tensor) -> bool:
+    return tensor.layout is torch.strided and not tensor.is_nested and bool(tensor.data_ptr())
+
+
+def _memory_of(tensor: torch.Tensor) -> tuple[Any, ...]:
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
