@@ -53,7 +53,8 @@ def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
     torch.save(torch.nn.Linear(2, 2), tmp_path / "module")
     outputs = read_outputs(tmp_path)
     assert outputs["plain"] == outputs["view"] != outputs["different"]
-    assert list(outputs["plain"].parts) == ["weight"] and len(outputs["module"].parts) == 2
+    assert list(outputs["plain"].parts) == ["weight"]
+    assert sum(name.startswith("_parameters") for name in outputs["module"].parts) == 2
     assert not (tmp_path / "made").exists()
 
 
