@@ -86,6 +86,14 @@ def test_help_lines_have_at_most_112_characters_and_max_restarts_is_listed_once(
 
 def test_help_begins_with_the_options_that_most_jobs_need() -> None:
     first_group = parser().format_help().partition("options that most jobs need:\n")[2].partition("\n\n")[0]
-    names = ["nproc-per-node", "nnodes", "checkpoint-dir", "auto-prepare", "replicas", "max-restarts"]
+    names = [
+        "nproc-per-node",
+        "nnodes",
+        "checkpoint-dir",
+        "auto-prepare",
+        "rehearse",
+        "replicas",
+        "max-restarts",
+    ]
     assert re.findall(r"(?m)^  --([\w-]+)", first_group) == names
     assert re.findall(r"(?m)^  --([\w-]+)", parser().format_help())[: len(names)] == names

@@ -767,6 +767,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
             "node_list_messages",
             "outcome_messages",
             "protocol",
+            "recovery_messages",
             "rendezvous_messages",
             "snapshot_messages",
         )

@@ -82,12 +82,12 @@ def track_iterators(find_tracker: Callable[[DataLoader[Any]], Any]) -> None:
         if (tracker := find_tracker(loader)) is None:
             return original(loader)
         loader.check_worker_number_rationality()
-        return _iterator_class(loader, tracker)(loader, tracker)
+        return iterator_class(loader, tracker)(loader, tracker)
 
     DataLoader._get_iterator = get_iterator
 
 
-def _iterator_class(loader: DataLoader[Any], tracker: Any) -> Any:
+def iterator_class(loader: DataLoader[Any], tracker: Any) -> Any:
     if tracker.spent is not None:
         return _SpentIterator
     if loader.num_workers:
@@ -102,7 +102,7 @@ def reopen(iterator: Any, loader: DataLoader[Any]) -> None:
         iterator._shutdown_workers()
     vars(iterator).clear()
     tracker.before_reuse()
-    iterator.__class__ = _iterator_class(loader, tracker)
+    iterator.__class__ = iterator_class(loader, tracker)
     iterator.__init__(loader, tracker)
     if loader.persistent_workers and loader.num_workers:
         loader._iterator = iterator

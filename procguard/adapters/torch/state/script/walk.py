@@ -128,5 +128,4 @@ def _attributes(value: Any, library: str | None) -> dict[str, Any]:
 
 
 def _is_of_script(module: object) -> bool:
-    name = str(module)
-    return objects.library_of_module(name) is None and not name.startswith("_procguard_hook")
+    return objects.library_of_module(str(module)) is None
