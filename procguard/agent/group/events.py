@@ -15,7 +15,7 @@ from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, exit_code_of, root_cause
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import ReplicaGroupLost
-from procguard.exit_codes import DONE, FAILED, STOPPED
+from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, STOPPED
 from procguard.process.exits import Exit
 from procguard.report.console.events import Diagnosed, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole, log_lines
@@ -151,6 +151,12 @@ class EventReporter:
         )
         self._has_cause |= kind is CancelKind.WORKER_KILLED
 
+    def paused(self, round_: Round) -> None:
+        """The nodes of ``round_`` have survived the last failure, so a later absence is a new loss."""
+        survivors = self._members.keys() & {node.name for node in round_.nodes}
+        self._unreported |= {name: self._members[name] for name in survivors}
+        self._has_cause |= survivors == self._members.keys()
+
     def note_cancellation(self, event: RoundCanceled) -> None:
         """Call this for every cancellation, because this node's workers may have failed before it."""
         self._cancellation = event
@@ -165,6 +171,9 @@ class EventReporter:
         if -exit_code_of(exit_) in CRASH_SIGNALS:
             hosts = [self._state.hostname]
             self.witnessed(f"{on_hosts(f'rank {rank}', hosts)} was killed by {exit_.signal}", hosts)
+        elif exit_.code == DO_NOT_RETRY and self._console.has_peers:  # no further round tells the other nodes
+            hosts = [self._state.hostname]
+            self.witnessed(f"{on_hosts(f'rank {rank}', hosts)} exited with code {exit_.code}", hosts)
 
     def witnessed(self, text: str, hosts: Sequence[str]) -> None:
         """Make a failure count even if a stop, a drain or a lost node is what ends the attempt."""

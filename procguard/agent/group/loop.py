@@ -412,11 +412,14 @@ class GroupLoop:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
         if self._recovery:
             self._recovery.observe()
+        is_relaunch = self._recovery is not None and self._recovery.has_earlier_checkpoint
         self._machine.observed = machine.Observed(
             has_stepped,
             steps.stalled_count_after_failure,
             steps.high_water_mark,
-            has_snapshot=not self._machine.needs_snapshot or snapshots.has_saved(has_stepped=has_stepped),
+            has_snapshot=not self._machine.needs_snapshot
+            or is_relaunch
+            or snapshots.has_saved(has_stepped=has_stepped),
             is_stop_requested=is_stop_requested,
             drain=drain,
             has_job_ended=self._link.has_job_ended,
@@ -492,6 +495,7 @@ class GroupLoop:
                 self._calls.join(self._recovery.final_report() if self._recovery else None)
             case machine.Pause():
                 assert self._recovery is not None
+                self._monitor.reporter.paused(self._joined_round)
                 self._recovery.begin_pause(effect.seconds)
             case machine.ReportFailure():
                 self._calls.report_failure(effect.text, effect.kind, effect.origin)

@@ -106,7 +106,7 @@ class ProtectionWatch:
         if self._is_watching and self._snapshots.is_in_use:
             self._is_watching = False
             self._console.set_warning(TOPIC, "")
-        if not self._is_watching or self._has_warned:
+        if not self._is_watching or self._has_warned or self._state.was_spare:
             return
         now = time.monotonic()
         if has_finished and self._began_at is not None:

@@ -44,6 +44,8 @@ def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) 
         return history  # the spares limit these restarts, and training can continue after the last one
     has_advanced = history.highest_step != before.highest_step or report.has_renewed_timer
     reports_progress = history.highest_step is not None or history.has_timers
+    if report.limits.is_stalled_explicit and history.earlier_launches_s:
+        reports_progress = True
     incident = history.incident
     incident = incident._replace(
         failures=incident.failures + 1, stepless_failures=incident.stepless_failures + 1

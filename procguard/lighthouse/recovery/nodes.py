@@ -5,7 +5,8 @@ failures began on it. It is *excluded* as long as a round can form without it. A
 spare, so it keeps hosting the lighthouse, and returns if the job would otherwise have too few nodes.
 
 An exclusion for failures begins a *trial*. If the same rank fails on its new node, that node may be faulty
-too, so the rank moves to the next spare. Once no spare is left, all these nodes are cleared.
+too, so the rank moves to the next spare. Once no spare is left, all these nodes are cleared. If the
+last one then fails again without a step, the node whose failure is the oldest gets another turn.
 """
 
 from __future__ import annotations
@@ -68,9 +69,18 @@ def spares(history: NodeHistory, cluster: Cluster, tried: Collection[str]) -> se
 
 
 def with_failure(
-    history: NodeHistory, origin: FailureOrigin, ran_s: float, cluster: Cluster, *, reason: str = ""
+    history: NodeHistory,
+    origin: FailureOrigin,
+    ran_s: float,
+    cluster: Cluster,
+    *,
+    reason: str = "",
+    is_stuck: bool = False,
 ) -> NodeHistory:
-    """Add a failure. With a ``reason``, this one is enough to exclude its node."""
+    """Add a failure. With a ``reason``, this one is enough to exclude its node.
+
+    ``is_stuck`` means that the attempt has completed no step, in a job that reports its steps.
+    """
     if origin.links:
         return history._replace(links=(*history.links, *origin.links))
     node, trial = origin.node, history.trial
@@ -78,7 +88,12 @@ def with_failure(
     # A script that needs hours to fail again, such as by leaking memory, gets a longer trial.
     length_s = max(TRIAL_S_MIN, 2 * ran_s)
     if trial and trial.rank == origin.rank and (trial.followers or trial.node != node):
-        return _followed(history, trial._replace(length_s=length_s), node, cluster)
+        history = _followed(history, trial._replace(length_s=length_s), node, cluster)
+        if trial.followers[-1:] == (node,) and is_stuck and spares(history, cluster, ()):
+            return _blamed(
+                history, node, f"rank {trial.rank} keeps failing there, and other nodes may have recovered"
+            )
+        return history
     if not reason and history.failures.count(node) + 1 < FAILURES_MAX:
         return _with_count(history, node, history.failures.count(node) + 1)
     trial = None if origin.rank is None else Trial(node, origin.rank, length_s)

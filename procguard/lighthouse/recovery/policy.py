@@ -171,7 +171,9 @@ def _judge_nodes(
             reason = "its own gradients were NaN in the repeated step"
         elif limits.reached_limit(previous, history.incident, report.limits, has_remedy=False):
             reason = "the last failure began on it, and the job would otherwise end"
-    return nodes.with_failure(known, origin, report.ran_s, cluster, reason=reason)
+    reports_steps = history.highest_step is not None or history.earlier_launches_s > 0
+    is_stuck = reports_steps and report.last_step is None
+    return nodes.with_failure(known, origin, report.ran_s, cluster, reason=reason, is_stuck=is_stuck)
 
 
 def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: Cluster) -> JobHistory:

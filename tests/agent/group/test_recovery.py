@@ -10,6 +10,7 @@ from procguard.report import store
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import LONG_DEADLINE_S
+from tests.snapshots.test_storage import save
 from tests.system.test_webhook import server  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -126,3 +127,10 @@ def test_nodes_of_different_releases_are_named_and_do_not_wait_indefinitely(job)
     assert job.wait(nodes) == [1, 1], job.logs()
     for node in nodes:
         assert "runs ProcGuard 7.1" in node.output and "runs ProcGuard 7.2" in node.output
+
+
+@pytest.mark.slow
+def test_a_relaunch_that_fails_before_its_resume_is_restarted(job):
+    save(str(job.directory / "run"), step=5)
+    script = "import os, time; time.sleep(1); assert int(os.environ['TORCHELASTIC_RESTART_COUNT'])"
+    assert job.launch(script, "--checkpoint-dir=run").wait() == 0, job.logs()

@@ -173,3 +173,18 @@ def test_a_new_lighthouse_continues_the_incident():
         pauses_s.append(world.run.round.decision.pause_s)
         world.take_over()
     assert pauses_s == [0, 5, 10, 20]
+
+
+def test_a_node_that_was_replaced_in_an_outage_returns_if_the_only_spare_is_bad():
+    job, used = Job(spares="s"), ""
+    job.fail(1000, rank=1)
+    for _ in range(3):
+        job.fail(rank=1)
+        used += job.members[1]
+    assert used == "ssb" and not job.decision.ends_job
+
+
+def test_an_explicit_limit_on_stalled_restarts_also_holds_after_a_relaunch():
+    job = Job("--stalled-restarts=1")
+    job.fail(earlier_launches_s=1000)
+    assert len(job.restarts_until_the_end(earlier_launches_s=1000)) == 1
