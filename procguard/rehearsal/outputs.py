@@ -38,7 +38,9 @@ def _read(path: Path, run_directory: Path) -> Output:
     if _LOG_NAME.search(path.name) or not os.access(path, os.R_OK):
         return Output(is_log=True)
     if (tensors := tensors_in(path)) is not None:
-        return _from_values(tensors, has_tensors=True)
+        # Lightning keys its best scores by the paths of their files.
+        values = {name.replace(str(run_directory), ""): value for name, value in tensors.items()}
+        return _from_values(values, has_tensors=True)
     if path.stat().st_size > TEXT_BYTES_MAX:
         with path.open("rb") as file:
             return Output({"its bytes": f"{CHECKSUM}{file_checksum(file, path.stat().st_size)}"})

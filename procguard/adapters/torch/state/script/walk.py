@@ -110,7 +110,7 @@ def _attributes(value: Any, library: str | None) -> dict[str, Any]:
     kind = type(value)
     if library in _NOT_SEARCHED or (library and issubclass(kind, (ModuleType, FunctionType, type))):
         return {}
-    only_displays = library and kind.__name__.endswith(("ProgressBar", "ProgressCallback", "Timer"))
+    only_displays = kind.__name__.endswith(("ProgressBar", "ProgressCallback", "Timer"))
     if only_displays or not kind.__dictoffset__:
         return {}
     try:
