@@ -212,11 +212,12 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 	touch $@
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
+# LightningCLI 2.6 calls a method that jsonargparse 5 has removed.
 # Some packages have directories of their own, because the frameworks import them wherever they are installed.
 # Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
-		hydra-core pytorch-ignite optuna trl peft sentence-transformers 'jsonargparse[signatures]' \
+		hydra-core pytorch-ignite optuna trl peft sentence-transformers 'jsonargparse[signatures]<5' \
 		hjson py-cpuinfo einops msgpack ninja --editable '.[bucket,dev,lightning,transformers,torchft]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
