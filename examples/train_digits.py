@@ -85,7 +85,8 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
             break
     if manager.participating_rank() == 0 or manager.current_step() >= steps:  # any replica may fail here
         save_checkpoint(manager, model)
-    accuracy, digest = model.accuracy(*data.test), model.digest()
+    accuracy = model.accuracy(*data.test)
+    digest = model.digest()
     journal.write("end", step=manager.current_step(), accuracy=accuracy, digest=digest)
     click.echo(f"done at step {manager.current_step()}: accuracy {accuracy:.3f}, weights {digest}")
 
@@ -226,7 +227,8 @@ def main(
 ) -> None:
     """Train a classifier of handwritten digits together with the other replicas."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    model, diary = Model(seed), Journal(journal)
+    model = Model(seed)
+    diary = Journal(journal)
     try:
         manager = Manager(  # 4: join the job, with callbacks that load and return the weights
             pg=RingProcessGroup(),

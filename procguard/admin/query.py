@@ -60,7 +60,8 @@ class Observer:
     """
 
     def __init__(self, transport: MemberTransport, reconnect_s: float = 3.0) -> None:
-        self.transport, self._reconnect_s = transport, reconnect_s
+        self.transport = transport
+        self._reconnect_s = reconnect_s
         self.unanswered_since = self._reconnect_at = inf
         """``unanswered_since`` is when the oldest unanswered request was sent, in monotonic seconds."""
 
@@ -148,7 +149,8 @@ def reading_keys(address: Address, keys: MemberKeys | None = None) -> MemberKeys
 
 def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
     """Run ``Observer.request`` on a new connection. Raises ``LighthouseUnreachable`` on timeout."""
-    address, deadline = target.address, time.monotonic() + timeout_s
+    address = target.address
+    deadline = time.monotonic() + timeout_s
     transport = ZmqMemberTransport(address.host, address.port, reading_keys(address, target.keys))
     left_s = max(deadline - time.monotonic(), timeout_s / 2)
     with closing(Observer(transport, RECONNECT_AFTER_S)) as observer:

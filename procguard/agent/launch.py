@@ -191,7 +191,8 @@ def run_group(plan: JobPlan, link: GroupLink, standby: Standby | None = None) ->
     link.variables |= plan_variables(plan)
     with ExitStack() as stack:
         with report_healthy(link.environment):
-            route, rendezvous = choose_route(plan, link.environment), None
+            route = choose_route(plan, link.environment)
+            rendezvous = None
             if route.mode is Mode.TORCH:
                 rendezvous = rendezvous_backend(plan)
             elif route.mode is not Mode.SINGLE:

@@ -23,7 +23,8 @@ from procguard.snapshots.server.core import SnapshotServer
 from procguard.system.signals import signal_name
 from procguard.wire.messages import LeaveReason
 
-STDOUT_FD, STDERR_FD = 1, 2
+STDOUT_FD = 1
+STDERR_FD = 2
 
 
 class Progress(NamedTuple):

@@ -179,7 +179,8 @@ def place_groups(
             f"--replicas {replicas} cannot be divided evenly among {nodes} nodes. "
             "Use a multiple or a divisor of --nnodes."
         )
-    count, span = max(1, replicas // nodes), max(1, nodes // replicas)
+    count = max(1, replicas // nodes)
+    span = max(1, nodes // replicas)
     each = len(gpus) // count
     if gpus and count > 1 and each < (workers or 1):
         raise UsageError(

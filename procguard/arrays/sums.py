@@ -28,7 +28,8 @@ def row_and_column_sums(memory: memoryview, weights: bytes = b"") -> bytes:
         return tail
     numpy = sys.modules["numpy"]  # already imported if an array exists
     words = numpy.frombuffer(memory, "<i8", rows * ROW_BYTES // 8).reshape(rows, -1)
-    of_rows, of_columns = numpy.empty(rows, "<i8"), numpy.zeros(words.shape[1], "<i8")
+    of_rows = numpy.empty(rows, "<i8")
+    of_columns = numpy.zeros(words.shape[1], "<i8")
     weighted = numpy.zeros(rows if weights else 0, "<i8")
     halves = numpy.empty_like(words[:BLOCK_ROWS])
     of_words, of_halves = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)

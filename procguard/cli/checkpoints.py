@@ -24,7 +24,8 @@ from procguard.snapshots.storage.locations import locate
 from procguard.snapshots.trainings.files import directory_of, training_numbers
 from procguard.system.text import format_bytes, join_names, printable, table
 
-TERMINAL_PROGRESS_S, LOG_PROGRESS_S = 0.5, 5.0
+TERMINAL_PROGRESS_S = 0.5
+LOG_PROGRESS_S = 5.0
 
 _directory = click.argument("location", metavar="DIR")
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -269,7 +270,8 @@ def _progress(label: str, describe: Callable[[int], str] = format_bytes) -> Iter
     def show(done: int, total: int) -> None:
         nonlocal shown_at
         if (now := time.monotonic()) - shown_at >= interval_s:
-            shown_at, line = now, f"{label}: {100 * done // total}% of {describe(total)}"
+            shown_at = now
+            line = f"{label}: {100 * done // total}% of {describe(total)}"
             click.echo(f"\r{line}" if is_terminal else line, nl=not is_terminal, err=True)
 
     try:

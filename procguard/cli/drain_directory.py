@@ -59,7 +59,10 @@ class _Request:
     """A request to the launch that is the newest one now."""
 
     def __init__(self, job: JobDirectory, text: str, cleanup: ExitStack) -> None:
-        self._job, self._text, self._cleanup, self._launch = job, text, cleanup, job.launch
+        self._job = job
+        self._text = text
+        self._cleanup = cleanup
+        self._launch = job.launch
         self._is_accepted = False
         self._active_at = time.monotonic()
         self._staged: object = None
@@ -69,7 +72,8 @@ class _Request:
         job = self._job
         while waits or not self._is_accepted:
             time.sleep(POLL_S)
-            recipient, serial = _recipient(job), job.record and job.record.serial
+            recipient = _recipient(job)
+            serial = job.record and job.record.serial
             job.refresh()
             if not self._is_accepted and not read_request(job.storage, self._file):
                 self._is_accepted = True
@@ -84,7 +88,8 @@ class _Request:
                 raise LighthouseUnreachable(self._explain_timeout(timeout_s))
 
     def _send(self, file: str) -> None:
-        self._file, self._active_at = file, time.monotonic()
+        self._file = file
+        self._active_at = time.monotonic()
         self._cleanup.callback(self._withdraw, file)
         self._job.storage.put(file, self._text.encode())
 
@@ -116,7 +121,8 @@ class _Request:
         if self._is_accepted and not self._job.is_unfinished:
             staged = CheckpointDirectory(self._job.location).staging_versions()
             if staged != self._staged:
-                self._staged, self._active_at = staged, time.monotonic()
+                self._staged = staged
+                self._active_at = time.monotonic()
         return time.monotonic() - self._active_at
 
     def _explain_timeout(self, timeout_s: float) -> str:

@@ -55,7 +55,8 @@ def drain_node(
         LighthouseRejected: the job cannot do without the node.
         LighthouseError: the job has ended, or has lost the node.
     """
-    host, is_accepted = node.offer.host, False
+    host = node.offer.host
+    is_accepted = False
     while waits or not is_accepted:
         time.sleep(POLL_INTERVAL_S)
         snapshot = fetch()

@@ -136,7 +136,8 @@ def query_sources(sources: Sources) -> FailureData:
     Raises:
         ProcGuardError: No source responded.
     """
-    jobs, failures = None, None
+    jobs = None
+    failures = None
     errors: list[ProcGuardError] = []
     if sources.lighthouse:
         try:

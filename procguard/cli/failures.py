@@ -181,7 +181,8 @@ def report(
             if options["lighthouse"] and not (json_wanted or html_wanted or _is_one_world(flagged)):
                 _print_live_report(options)
                 return
-        directory, options = flagged, {}
+        directory = flagged
+        options = {}
     elif flagged:
         raise UsageError(f"DIR ({directory!r}) cannot be combined with --checkpoint-dir; remove one of them")
     if directory is not None:

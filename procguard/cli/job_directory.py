@@ -34,7 +34,8 @@ class JobDirectory:
     """
 
     def __init__(self, name: str) -> None:
-        self.name, self.location = name, locate(name)
+        self.name = name
+        self.location = locate(name)
         self.storage = storage_at(self.location, store.RETRY_S)
         self.launch = ""
         self.record: LaunchRecord | None = None
@@ -43,7 +44,8 @@ class JobDirectory:
         self.changed_at = self._recorded_at = -inf
 
     def refresh(self) -> None:
-        before, record = self._version(), self.record
+        before = self._version()
+        record = self.record
         self._read()
         if self.record != record:
             self._recorded_at = time.monotonic()
@@ -101,7 +103,8 @@ class JobDirectory:
             self.refresh()
 
     def why_not_running(self) -> str:
-        start, end = f"no job is running in {self.name!r}", self.lease.outcome if self.lease else None
+        start = f"no job is running in {self.name!r}"
+        end = self.lease.outcome if self.lease else None
         if self.launch and self.record is None:
             return f"the newest record in {self.name!r} is damaged or from a newer release. Upgrade ProcGuard"
         if self.record and self.record.outcome:

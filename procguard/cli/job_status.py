@@ -61,7 +61,10 @@ def show_job(
 
 class _View:
     def __init__(self, job: JobDirectory, job_id: str, keys: str | None, timeout_s: float) -> None:
-        self.job, self._job_id, self._keys, self._timeout_s = job, job_id, keys, timeout_s
+        self.job = job
+        self._job_id = job_id
+        self._keys = keys
+        self._timeout_s = timeout_s
         self.is_running = False
         self._snapshot: Snapshot | None = None
         self._failed: tuple[object, float] = None, -inf
@@ -107,7 +110,8 @@ class _View:
         return None
 
     def _ask_lighthouse(self) -> Snapshot | None:
-        job, (failed_address, failed_at) = self.job, self._failed
+        job = self.job
+        (failed_address, failed_at) = self._failed
         address = job.lighthouse
         if address is None or (address == failed_address and time.monotonic() < failed_at + RETRY_S):
             return None

@@ -29,11 +29,13 @@ class _MultiValueCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         expanded: list[str] = []
-        listing, named = False, 0
+        listing = False
+        named = 0
         for word in args:
             if word.startswith("-"):
                 flag, given, _ = word.partition("=")
-                listing, named = flag == _MEMBERS, int(bool(given))
+                listing = flag == _MEMBERS
+                named = int(bool(given))
             elif listing:
                 if named:
                     expanded.append(_MEMBERS)

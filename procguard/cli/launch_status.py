@@ -52,7 +52,8 @@ def status_of(
     if record is None:
         return LaunchStatus("waiting", is_running, step=on_disk.step if on_disk else 0, checkpoint=on_disk)
     checkpoint = max(filter(None, (record.facts.checkpoint, on_disk)), key=lambda each: each.at, default=None)
-    facts, report = replace(record.facts, checkpoint=checkpoint), build_report("", [record])
+    facts = replace(record.facts, checkpoint=checkpoint)
+    report = build_report("", [record])
     step = record.step or (checkpoint.step if checkpoint else 0)
     if record.outcome is None and report.mode == "one_world" and facts.snapshot:
         step = max(step, facts.snapshot.step)  # the launcher polls the two at different moments
@@ -75,8 +76,10 @@ def status_of(
     )
     if is_running and record.outcome is None and not is_stale:
         hosts = dict.fromkeys(host for each in record.members.values() for host in each.hosts)
-        status.nodes, status.spares = facts.nodes or tuple(hosts), facts.spares if facts.nodes else None
-        status.snapshot, status.awaited = facts.snapshot, facts.awaited
+        status.nodes = facts.nodes or tuple(hosts)
+        status.spares = facts.spares if facts.nodes else None
+        status.snapshot = facts.snapshot
+        status.awaited = facts.awaited
         status.is_checkpoint_failing = facts.is_checkpoint_failing
     return status
 

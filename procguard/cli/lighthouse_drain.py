@@ -110,7 +110,8 @@ def drain(
     With --checkpoint-dir and --whole-job, REPLICA is optional. The job saves its state and exits on all
     nodes. This works on any host that can write to the directory.
     """
-    directory, timeout_s = click.get_current_context().meta.get(DIRECTORY_KEY), timeout_of(timeout)
+    directory = click.get_current_context().meta.get(DIRECTORY_KEY)
+    timeout_s = timeout_of(timeout)
     if whole_job and directory:
         if replica is not None or job:
             _check_selection(JobDirectory(directory), replica, job, keys, timeout_s)
@@ -204,7 +205,8 @@ def _check_selection(
 
 def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: float, *, waits: bool) -> None:
     """Prefer the lighthouse, through which replicas agree on their last step."""
-    lease, target = job.held_lease, None
+    lease = job.held_lease
+    target = None
     if keys and not (lease and lease.key):
         raise UsageError(f"no job with a key runs in {job.name!r}, so --keys would have no effect; remove it")
     with _until_job_exits(job.name):
@@ -221,7 +223,8 @@ def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: floa
 
 def _is_out_of_reach(job: JobDirectory, timeout_s: float) -> bool:
     """Return whether this host cannot reach a lighthouse whose node is alive, as behind a firewall."""
-    address, before = job.lighthouse, job.held_lease
+    address = job.lighthouse
+    before = job.held_lease
     if not (before and job.record and job.record.facts.mode):  # an earlier release has no other way
         return False
     if address is None:

@@ -163,7 +163,8 @@ def _job_lines(job: JobView) -> Iterator[str]:
 
 
 def _node_table(rows: list[tuple[str, ...]]) -> Iterable[str]:
-    step, phase = _COLUMNS.index("STEP"), _COLUMNS.index("PHASE")
+    step = _COLUMNS.index("STEP")
+    phase = _COLUMNS.index("PHASE")
     cells = [(*row[:step], *row[phase + 1 :]) for row in rows]
     return table([_NODE_COLUMNS, *cells], [column for column in _RIGHT_ALIGNED_COLUMNS if column < step])
 

@@ -17,7 +17,8 @@ from procguard.cli.incidents import format_local_time, pluralize
 from procguard.system.text import align, printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
-STACK_LINES, STDERR_LINES = 60, 15
+STACK_LINES = 60
+STDERR_LINES = 15
 TOP_FAILURES_SHOWN = 10
 
 FAILURE_LABELS = {
@@ -173,7 +174,8 @@ def _failure_label(failure: Mapping[str, Any]) -> str:
 
 
 def _worker_report(report: Mapping[str, Any]) -> Iterator[str]:
-    worker_id, text = str(report["worker_id"]), str(report.get("text") or "?")
+    worker_id = str(report["worker_id"])
+    text = str(report.get("text") or "?")
     yield f"### {_escaped(worker_id)}: {_escaped(text)}"
     yield "\n".join(
         [

@@ -50,7 +50,8 @@ def _read(directory: str) -> Report:
 
 def _lines(report: Report) -> Iterator[str]:
     last = report.launches[-1]
-    outcome, failures = (last.outcome or "last seen").capitalize(), pluralize(report.failures, "failure")
+    outcome = (last.outcome or "last seen").capitalize()
+    failures = pluralize(report.failures, "failure")
     yield f"{outcome} at step {report.step}, {format_local_time(last.ended_at)}."
     ratio = "" if report.goodput is None else f", {format_goodput(report.goodput)} goodput"
     lost_s = sum(losses(report).values())

@@ -13,7 +13,8 @@ from procguard.cli.incidents import format_local_time, pluralize
 from procguard.system.text import format_bytes, format_duration, printable
 
 HEADINGS = ("When", "Worker", "Cause", "Report")
-STACK_LINES, STDERR_LINES = 200, 30
+STACK_LINES = 200
+STDERR_LINES = 30
 """How many trailing lines of the stack traces and of stderr to show. ``--json`` shows all recorded lines."""
 
 Failure = Mapping[str, Any]
@@ -81,7 +82,8 @@ def detail_lines(report: Failure) -> Iterator[str]:
         yield f"{pluralize(len(earlier), 'earlier run')}:"
         yield from (f"  {line}" for line in map(_format_run, earlier))
     if machine := report.get("machine"):
-        available, total = machine["memory_available_bytes"], machine["memory_bytes"]
+        available = machine["memory_available_bytes"]
+        total = machine["memory_bytes"]
         free = f"{format_bytes(available)} of {format_bytes(total)} memory free"
         yield (
             f"Host at the time of failure: load {machine['load'][0]:.1f} on "

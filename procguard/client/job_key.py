@@ -48,7 +48,8 @@ def load_job_key(directory: Location) -> MemberKeys | None:
 
 def store_job_key(directory: Location, keys: MemberKeys) -> None:
     """Write the key unless it is there, and match its permissions to the directory's. Raises ``OSError``."""
-    stored, content = None, keys.to_text().encode()
+    stored = None
+    content = keys.to_text().encode()
     with suppress(PermissionError):  # the key of another user's earlier job
         stored = read_job_key(directory)
     is_stored = stored is not None and stored.public == keys.public
@@ -73,7 +74,8 @@ def store_job_key(directory: Location, keys: MemberKeys) -> None:
 
 def _share_with_writers(descriptor: int, directory: Path) -> None:
     """Errors are ignored, because some mounts have fixed owners and modes."""
-    status, mode = directory.stat(), 0o600
+    status = directory.stat()
+    mode = 0o600
     with suppress(OSError):
         os.fchown(descriptor, status.st_uid if os.geteuid() == 0 else -1, status.st_gid)
         if status.st_mode & stat.S_IWGRP:

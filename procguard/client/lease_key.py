@@ -31,7 +31,8 @@ class LeaseKey:
     """
 
     def __init__(self, keys: MemberKeys | None, *, is_final: bool) -> None:
-        self.keys, self.is_final = keys, is_final or not has_curve()
+        self.keys = keys
+        self.is_final = is_final or not has_curve()
         self._last: LeaseRecord | None = None
         self._proposed: dict[str, MemberKeys] = {}
         """By job. A write that reported an error may still have created the record."""

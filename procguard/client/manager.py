@@ -172,7 +172,8 @@ class Manager(Replica):
             excluded_keys=parse_may_differ(may_differ),
             device_sums=device_sums,
         )
-        self._stop_signals, scope = StopSignals(stop_signals), scope_of(stop_scope)
+        self._stop_signals = StopSignals(stop_signals)
+        scope = scope_of(stop_scope)
         options = replace(options, keys=self._choose_keys(options))
         step_options = StepOptions(
             options.min_replica_size,
@@ -226,7 +227,8 @@ class Manager(Replica):
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 
     def _choose_keys(self, options: ManagerOptions, checkpoint_dir: str = "") -> MemberKeys | None:
-        settings, address = TrainerSettings.read(), options.lighthouse
+        settings = TrainerSettings.read()
+        address = options.lighthouse
         if options.keys is None and (directory := checkpoint_dir or settings.checkpoint_dir):
             timeout_s = options.connect_timeout_s
             return find_job_key(address, options.lighthouse_description, str(directory), settings, timeout_s)

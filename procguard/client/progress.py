@@ -178,7 +178,8 @@ class Reporter:
         for manager in self._managers(only_manager):
             manager.phases.record_progress()
         if self.is_done:
-            self.is_done, self._sent_at = False, {}
+            self.is_done = False
+            self._sent_at = {}
         if step is not None:
             self.send_step(int(step))
         else:
@@ -206,7 +207,9 @@ class Reporter:
 
     def send(self, interval_s: float = 0.0, **fields: Any) -> bool:
         """Send ``fields`` and the current state. Skips a repeat within ``interval_s``, and returns False."""
-        now, kind, state = time.monotonic(), tuple(fields), None
+        now = time.monotonic()
+        kind = tuple(fields)
+        state = None
         if now - self._sent_at.get(kind, -inf) < interval_s:
             return False
         self._sent_at[kind] = now
@@ -216,7 +219,8 @@ class Reporter:
         ):  # another thread may change the state
             state = self.last_sent_state = self._state()
             restart_timeout_s = max((each.restart_after_s for each in self._managers()), default=None)
-            paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
+            paused = int(state is Signal.PAUSE)
+            waiting = int(state is Signal.WAIT)
             fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
             fields["hang_timeout_s"] = max(self.hang_timeouts_s.copy().values(), default=0.0)
             fields["is_resuming"] = self.is_resuming and len(self._pauses) == 1
@@ -224,7 +228,8 @@ class Reporter:
                 os.getpid(), paused=paused, waiting=waiting, restart_timeout_s=restart_timeout_s, **fields
             )
             if not self.channel.send(report):
-                self.last_sent_state, self._sent_at[kind] = None, -inf
+                self.last_sent_state = None
+                self._sent_at[kind] = -inf
         return True
 
     def send_step(self, step: int) -> None:
@@ -291,7 +296,8 @@ class ManagerProgress:
     """
 
     def __init__(self, phases: Phases) -> None:
-        self.phases, self.phase = phases, Phase.COMPUTE
+        self.phases = phases
+        self.phase = Phase.COMPUTE
         self.restart_after_s = 0.0
         """A fallback hang timeout for ``procguard-run``, in seconds. 0 means unset.
 
@@ -320,7 +326,8 @@ class ManagerProgress:
         reported reliably. This method sends that update itself. The background thread that sends other
         updates needs the GIL, which a hung thread might never release.
         """
-        self.phase, self._reporter.has_progressed = phase, True
+        self.phase = phase
+        self._reporter.has_progressed = True
         if phase is Phase.PAUSED or self._reporter.last_sent_state is not Signal.RESUME:
             self._reporter.send_state_if_changed()
 

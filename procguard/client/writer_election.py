@@ -35,9 +35,12 @@ class WriterElection:
         is_written: Callable[[], bool] = lambda: False,
         members: Sequence[Participant] = (),
     ) -> None:
-        self._manager, self._is_written, me = manager, is_written, manager.replica_id()
+        self._manager = manager
+        self._is_written = is_written
+        me = manager.replica_id()
         self._earlier = [*takewhile(lambda each: each.replica_id != me, members or manager.members())]
-        self.rank, self.has_written = len(self._earlier), False
+        self.rank = len(self._earlier)
+        self.has_written = False
 
     def must_write(self) -> bool:
         """Return whether this replica is first in the quorum, or must replace a writer that has exited."""

@@ -54,12 +54,15 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 def parse_env_text(text: str) -> tuple[dict[str, str], list[str]]:
     variables: dict[str, str] = {}
     errors = []
-    at, line, counted = 0, 1, 0
+    at = 0
+    line = 1
+    counted = 0
     while at < len(text):
         if blank := _BLANK_OR_COMMENT.match(text, at):
             at = blank.end()
             continue
-        line, counted = line + text.count("\n", counted, at), at
+        line = line + text.count("\n", counted, at)
+        counted = at
         problem = ""
         if (name := _NAME.match(text, at)) is None:
             problem = "expected NAME=value; start comments with #"

@@ -25,7 +25,9 @@ KEYS_SHOWN_MAX = 40
 M = TypeVar("M", bound=BaseModel)
 
 _repr = reprlib.Repr()  # truncates values in messages, since a file may contain huge ones
-_repr.maxlevel, _repr.maxstring, _repr.maxother = 2, 80, 80
+_repr.maxlevel = 2
+_repr.maxstring = 80
+_repr.maxother = 80
 
 _EXPLANATION_BY_ERROR_TYPE = {
     "int_type": "must be an integer",

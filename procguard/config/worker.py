@@ -188,7 +188,8 @@ class WorkerConfig(BaseModel):
 
 def worker_warnings(entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the key and an explanation for each setting that is valid but probably unintended."""
-    command, kind = entry.get("command"), entry.get("worker_type")
+    command = entry.get("command")
+    kind = entry.get("worker_type")
     if isinstance(command, str) and (problem := shell_syntax_problem(join_continuation_lines(command))):
         yield "command", problem
     if (

@@ -46,7 +46,8 @@ class YamlFile(NamedTuple):
 
         Lines are not precomputed, because YAML aliases can make the number of paths exponential.
         """
-        node, line = self.root, None if self.root is None else self.root.start_mark.line
+        node = self.root
+        line = None if self.root is None else self.root.start_mark.line
         for part in path:
             found = _find_child(node, part)
             if found is None:

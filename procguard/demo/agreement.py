@@ -55,7 +55,8 @@ def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[st
 
 def _check_lost_steps(expected: Incident, reported: IncidentView) -> list[str]:
     """Compare the lost step counts. A range is accepted, because survivors may discard different steps."""
-    least, most = expected.steps_lost, expected.lost.total()
+    least = expected.steps_lost
+    most = expected.lost.total()
     if least <= reported.steps_lost <= most:
         return []
     return [f"that {reported.steps_lost} steps were lost, but the survivors lost {least}"]
@@ -70,10 +71,8 @@ def _check_timestamps(
     the notification. The lighthouse also records when training resumed and when the failed replica healed.
     Neither time may be earlier than the corresponding time in the replicas' logs.
     """
-    earliest, latest = (
-        final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S,
-        final_snapshot.answered_at - reported.age_s + TIMESTAMP_TOLERANCE_S,
-    )
+    earliest = final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S
+    latest = final_snapshot.answered_at - reported.age_s + TIMESTAMP_TOLERANCE_S
     found = []
     if latest < expected.at:
         found.append("a notification time before the fault")

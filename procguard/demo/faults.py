@@ -47,7 +47,8 @@ def generate_faults(
     for nth, kind in enumerate(kinds):
         last = faults[-1].replica_id if faults else None
         victim = random.choice([replica_id for replica_id in replica_ids if replica_id != last])
-        steps_before, step_fraction = random.randint(*STEPS_BEFORE_FAULT_RANGE), random.random()
+        steps_before = random.randint(*STEPS_BEFORE_FAULT_RANGE)
+        step_fraction = random.random()
         rank = random.randint(1, ranks - 1) if ranks > 1 and nth % 2 == 0 else 0
         faults.append(Fault(kind, victim, rank, steps_before, step_fraction))
     return tuple(faults)

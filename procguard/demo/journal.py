@@ -46,7 +46,8 @@ Entry = StepFinished | Notified | TrainingFinished
 def parse(name: str, line: str) -> Entry:
     """Parse one journal line of the process called ``name``."""
     fields = json.loads(line)
-    event, at = fields["event"], fields["at"]
+    event = fields["event"]
+    at = fields["at"]
     if event == "step":
         return StepFinished(name, at, fields["step"], fields["committed"], fields["quorum"])
     if event == "told":

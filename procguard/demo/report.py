@@ -244,7 +244,8 @@ def _describe_milestone(milestone: Milestone) -> str:
     incident = milestone.incident
     if incident is None:
         return _STAGE_MESSAGES[milestone.stage]
-    victim, kind = _victim_name(incident), incident.fault.kind
+    victim = _victim_name(incident)
+    kind = incident.fault.kind
     if milestone.stage is Stage.FAULT_INJECTED:
         return f"replica {victim}: {_FAULT_NAMES[kind]} in step {incident.step}"
     if milestone.stage is Stage.NOTIFIED:

@@ -58,7 +58,8 @@ def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
     faults = generate_faults(Random(options.seed), replica_ids, options.kills, options.ranks)
     history = RunHistory(replica_ids, proactive=options.proactive, ranks=options.ranks)
     began_at = time.monotonic()
-    abort_reason, final_snapshot = "", None
+    abort_reason = ""
+    final_snapshot = None
     port = free_port() if options.outage_s else 0
     processes = Processes(
         directory, ranks=options.ranks, proactive=options.proactive, seed=options.seed, port=port

@@ -219,7 +219,8 @@ class RunHistory:
                 self._add_milestone(entry.at, Stage.ENDED)
 
     def _on_step(self, entry: StepFinished) -> None:
-        incident, name = self._current_incident, entry.name
+        incident = self._current_incident
+        name = entry.name
         if self.outage is not None:
             self.outage.record_step(entry)
         if entry.committed:

@@ -223,5 +223,6 @@ def _columns_that_fit(width: int) -> list[str]:
 def _quorum_line(job: JobView | None) -> Text:
     if job is None or job.quorum is None:
         return Text(" No quorum yet", "yellow")
-    number, members = job.quorum.quorum_id.number, ", ".join(job.quorum.replica_ids)
+    number = job.quorum.quorum_id.number
+    members = ", ".join(job.quorum.replica_ids)
     return Text(f" Quorum {number}: replicas {members}, {job.quorum.age_s:.1f} s old")

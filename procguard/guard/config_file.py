@@ -24,9 +24,11 @@ def absolute_path(path: Path) -> Path:
     """Return an absolute path that stays valid if the cwd is removed. Symlinks are not resolved."""
     if path.is_absolute():
         return path
-    base, parts = Path.cwd(), path.parts
+    base = Path.cwd()
+    parts = path.parts
     while parts[:1] == ("..",):
-        base, parts = base.parent, parts[1:]
+        base = base.parent
+        parts = parts[1:]
     return base.joinpath(*parts)
 
 

@@ -396,8 +396,10 @@ class ProcGuard:
                 f"the web server (web.enabled, --web) requires {error.name}; run pip install "
                 "'.[web]' in ProcGuard's clone, or disable it"
             ) from None
-        config, launchers = self._get_config(), self.remote_workers.launchers
-        directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
+        config = self._get_config()
+        launchers = self.remote_workers.launchers
+        directory = self.process_manager.state_dir
+        has_started = self._has_adopted.is_set
         self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
         # Workers on other machines send their heartbeats to this web server. Start their heartbeat timers as
         # late as possible, so that the guard's own startup does not count against the timeout.
@@ -471,7 +473,8 @@ class ProcGuard:
 
     def _request_exit(self, exit_code: int, reason: str) -> None:
         if not self._stop_requested.is_set():
-            self._exit_code, self._exit_reason = exit_code, reason
+            self._exit_code = exit_code
+            self._exit_reason = reason
             self.stop()
 
     def _reload_by_signal(self) -> None:

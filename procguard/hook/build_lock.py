@@ -29,7 +29,9 @@ def install() -> None:
 
 def _patch(module: Any) -> None:
     baton = module.FileBaton
-    try_acquire, release, wait = baton.try_acquire, baton.release, baton.wait
+    try_acquire = baton.try_acquire
+    release = baton.release
+    wait = baton.wait
 
     def acquire_or_take_over(self: Any) -> bool:
         try:
@@ -69,7 +71,9 @@ def _patch(module: Any) -> None:
             )
         wait(self)
 
-    baton.try_acquire, baton.release, baton.wait = acquire_or_take_over, release_both, wait_and_report
+    baton.try_acquire = acquire_or_take_over
+    baton.release = release_both
+    baton.wait = wait_and_report
 
 
 def _lock(file: Any) -> bool:

@@ -39,7 +39,8 @@ class DefaultStore:
     """Patches ``torch.distributed`` once it is imported."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        self._agent, self._prefix = settings["store"], settings["prefix"]
+        self._agent = settings["store"]
+        self._prefix = settings["prefix"]
         self._port = int(os.environ["MASTER_PORT"])
         self._has_opened_store = False
 
@@ -50,7 +51,8 @@ class DefaultStore:
         store_class = getattr(sys.modules.get("torch._C._distributed_c10d"), "TCPStore", None)
         if store_class is None or not hasattr(c10d, "rendezvous"):
             return
-        initialize, rendezvous = store_class.__init__, c10d.rendezvous
+        initialize = store_class.__init__
+        rendezvous = c10d.rendezvous
 
         def initialize_as_client(store: Any, *args: Any, **kwargs: Any) -> None:
             given = {**dict(zip(STORE_PARAMETERS, args)), **kwargs}  # noqa: B905 - workers may run Python 3.9
@@ -83,7 +85,8 @@ class DefaultStore:
                 )
                 yield c10d.PrefixStore(f"procguard/{count}", store) if count else store, rank, world_size
 
-        store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_key_prefix
+        store_class.__init__ = initialize_as_client
+        c10d.rendezvous = rendezvous_with_key_prefix
 
     def _ask_agent_to_host(self, arguments: dict[str, Any]) -> bool:
         """Return False if the agent cannot host the store, in which case this process must."""

@@ -48,13 +48,16 @@ class ExceptionLog:
     def __init__(
         self, get_progress: Callable[[], CollectiveProgress], before_hard_exit: Callable[[], None]
     ) -> None:
-        self._get_progress, self._before_hard_exit, self._pid = get_progress, before_hard_exit, os.getpid()
+        self._get_progress = get_progress
+        self._before_hard_exit = before_hard_exit
+        self._pid = os.getpid()
         self._logged: tuple[dict[str, Any], CollectiveProgress] | None = None
         self._exit: tuple[stacks.Stack, dict[str, Any] | None] = [], None
         self._reentrancy_guard = threading.local()
 
     def install(self) -> None:
-        initialize, thread_hook = traceback.TracebackException.__init__, threading.excepthook
+        initialize = traceback.TracebackException.__init__
+        thread_hook = threading.excepthook
         make_record = logging.getLogRecordFactory()
 
         @wraps(initialize)
@@ -85,7 +88,8 @@ class ExceptionLog:
         exit_call, at_exit = self._exit if is_exiting else ([], None)
         exception = self.describe(current_exception, "now") or at_exit
         if exception is None and (logged := self._logged):
-            (exception, then), now = logged, self._get_progress()
+            (exception, then) = logged
+            now = self._get_progress()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
             # A hang during training can take a long time to detect, so in that case an exception is still a
             # possible cause even if it is older than ``RECENT_S``.

@@ -11,7 +11,8 @@ from typing import Any
 
 DUMP_FUNCTIONS = {"_dump_fr_trace": "gloo", "_dump_nccl_trace": "nccl"}
 """Gloo and NCCL record into separate buffers."""
-WINDOW_BEFORE, WINDOW_AFTER = 4, 16
+WINDOW_BEFORE = 4
+WINDOW_AFTER = 16
 """How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
 COMPILATION_S_MAX = 600.0
@@ -24,11 +25,13 @@ class FlightRecorder:
         self._members: dict[str, list[int]] = {}
         """Global ranks by group name. Retained after ``destroy_process_group``."""
         self._is_active = self._has_failed = False
-        self._compiled_at, self._compile_until = 0.0, float("inf")
+        self._compiled_at = 0.0
+        self._compile_until = float("inf")
 
     def counters(self) -> list[str]:
         """Return a list that changes with each collective, send or receive. Empty without a process group."""
-        statuses, numbers = self._statuses(), []
+        statuses = self._statuses()
+        numbers = []
         if self._has_failed or not self.is_initialized():
             return []
         groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
@@ -139,7 +142,8 @@ class FlightRecorder:
         if not self._dump_functions("_json"):
             raise LookupError("this version of PyTorch does not provide it")
         world = sys.modules["torch.distributed.distributed_c10d"]._world
-        names, ranks = dict(world.pg_names), dict(world.pg_group_ranks)
+        names = dict(world.pg_names)
+        ranks = dict(world.pg_group_ranks)
         self._members.update({name: sorted(ranks[group]) for group, name in names.items() if group in ranks})
 
     def _dump_functions(self, suffix: str) -> list[Any]:

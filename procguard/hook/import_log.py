@@ -26,7 +26,9 @@ SEEDED_KEY = "=random.seed"
 If a module is imported after that point and draws random numbers, it affects the script's results. The
 standby must not preload such a module.
 """
-PROCESS_STATE_MARKER, FINDER_MARKER, LINE_MARKER = "=process", "=finder ", "=line "
+PROCESS_STATE_MARKER = "=process"
+FINDER_MARKER = "=finder "
+LINE_MARKER = "=line "
 PROCESS_STATE_CHANGE = "the script has replaced a standard stream or set its CPU affinity"
 FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""
@@ -40,7 +42,8 @@ class ImportLog:
         self._last_environment = self._raw_environment().copy()
         self._path = sys.path[:]
         self._random = __import__("random")  # imported lazily: most workers do not record imports
-        self._random_state, self._is_seeded = self._random.getstate(), False
+        self._random_state = self._random.getstate()
+        self._is_seeded = False
         self._environment_diffs: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
         """Maps each module, in import order, to an index into ``_environment_diffs``."""
@@ -51,7 +54,8 @@ class ImportLog:
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
         if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
-            self._last_environment, self._path = self._raw_environment().copy(), sys.path[:]
+            self._last_environment = self._raw_environment().copy()
+            self._path = sys.path[:]
             current = _decoded(self._last_environment)
             path = "\0".join(each for each in self._path if isinstance(each, str))
             self._environment_diffs.append({**environment_diff(self._initial, current), SYS_PATH_KEY: path})
@@ -81,7 +85,9 @@ class ImportLog:
         return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
-        modules, own, positions = [], self._stubs(), {}
+        modules = []
+        own = self._stubs()
+        positions = {}
         for name, index in self._names.copy().items():
             file = file_of(name)
             if file and is_installed(file) and name not in STARTUP_MODULES:

@@ -54,7 +54,8 @@ class Inspector:
     """Inspects the current process. Create it on the main thread. ``path`` is ``PREFIX-PID``."""
 
     def __init__(self, path: str) -> None:
-        self._path, self._pid = path, os.getpid()
+        self._path = path
+        self._pid = os.getpid()
         self._main_thread = threading.get_ident()
         self._recorder = FlightRecorder()
         self._exceptions = ExceptionLog(self._collective_counts, lambda: self._record_exit(is_os_exit=True))
@@ -123,7 +124,8 @@ class Inspector:
     def counters(self) -> list[str]:
         """Return values that change whenever a collective is enqueued or completes."""
         with self._lock:
-            counters, self._polled_at = self._recorder.counters(), time.monotonic()
+            counters = self._recorder.counters()
+            self._polled_at = time.monotonic()
             if counters != self._counters or not counters:
                 self._counters, self._changed_at = counters, self._polled_at
             return counters
@@ -172,7 +174,8 @@ class Inspector:
 
     def batches_loaded(self) -> list[int]:
         """Return the batch count of each ``DataLoader`` that the main thread waits for."""
-        counts, frame = [], stacks.current_frames().get(self._main_thread)
+        counts = []
+        frame = stacks.current_frames().get(self._main_thread)
         while frame is not None:
             if frame.f_code.co_name == "__next__" and frame.f_code.co_filename.endswith("dataloader.py"):
                 counts.append(getattr(frame.f_locals.get("self"), "_num_yielded", 0))
@@ -185,7 +188,8 @@ class Inspector:
         del frames[threading.get_ident()]
         main = frames.pop(self._main_thread, [])
         state["stack"] = stacks.stack_of(main)
-        joined, names = waits.joined_thread(main), {each.ident: each.name for each in threading.enumerate()}
+        joined = waits.joined_thread(main)
+        names = {each.ident: each.name for each in threading.enumerate()}
         state["helpers"] = [
             {"name": f"thread {names.get(ident, ident)}", "stack": stack, "is_blocking": ident == joined}
             for ident in sorted(frames, key=lambda ident: ident != joined)
@@ -218,7 +222,8 @@ class Inspector:
     def _record_uncaught(self, error: BaseException | None) -> None:
         if self._has_recorded or os.getpid() != self._pid or not isinstance(error, Exception):
             return
-        self._has_recorded, self._uncaught = True, error
+        self._has_recorded = True
+        self._uncaught = error
         with suppress(Exception):  # a failure to write the files must not hide the traceback
             # The script's @record decorator (torchelastic) may already have written the error file.
             if self._error_file and not os.path.exists(self._error_file):

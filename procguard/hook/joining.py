@@ -63,7 +63,8 @@ def _mark_first_step(path: str, module: Any) -> None:
 
 
 def _watch_optimizers(module: Any) -> None:
-    initialize, has_warned = module.Optimizer.__init__, False
+    initialize = module.Optimizer.__init__
+    has_warned = False
 
     def after_step(*_: Any) -> None:
         nonlocal has_warned

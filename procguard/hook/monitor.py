@@ -26,7 +26,8 @@ REQUEST_TIMEOUT_S = 5.0
 
 class Monitor:
     def __init__(self, settings: dict[str, Any]) -> None:
-        self._settings, self._pid = settings, os.getpid()
+        self._settings = settings
+        self._pid = os.getpid()
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
@@ -66,7 +67,8 @@ class Monitor:
 
         All other ``os.exec*`` functions call these two.
         """
-        execv, execve = os.execv, os.execve
+        execv = os.execv
+        execve = os.execve
 
         def execve_with_hook(path: Any, argv: Any, env: Any) -> Any:
             if os.getpid() == self._pid:
@@ -78,7 +80,8 @@ class Monitor:
         def execv_with_hook(path: Any, argv: Any) -> Any:
             return execve_with_hook(path, argv, os.environ) if os.getpid() == self._pid else execv(path, argv)
 
-        os.execv, os.execve = execv_with_hook, execve_with_hook
+        os.execv = execv_with_hook
+        os.execve = execve_with_hook
 
     def _serve(self, fd: int) -> None:
         self._inspector.attach_signal_thread()

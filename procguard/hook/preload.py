@@ -91,7 +91,8 @@ class Preloader:
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
         self._changed_module_path = self.changed_module()
-        self._user_modules, self._packages = set(plan["own"]), plan["packages"]
+        self._user_modules = set(plan["own"])
+        self._packages = plan["packages"]
         with self._observing():
             for name, _, index in plan["modules"]:
                 if name not in sys.modules:
@@ -128,8 +129,10 @@ class Preloader:
 
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
         """Import a module with the environment and ``sys.path`` that were recorded in an earlier worker."""
-        changes, own_path = dict(changes), sys.path[:]
-        given, self._ignore_python_rng = changes.pop(SYS_PATH_KEY, None), not changes.pop(SEEDED_KEY, None)
+        changes = dict(changes)
+        own_path = sys.path[:]
+        given = changes.pop(SYS_PATH_KEY, None)
+        self._ignore_python_rng = not changes.pop(SEEDED_KEY, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
         sys.path[:] = path
         self._searched_paths.update(path)
@@ -148,7 +151,8 @@ class Preloader:
         ]
 
     def _propagate_unsafe(self) -> dict[str, str]:
-        unsafe, pending = dict(self._unsafe), list(self._unsafe)
+        unsafe = dict(self._unsafe)
+        pending = list(self._unsafe)
         for name in pending:
             for importer in self._importers.get(name, set()) - unsafe.keys():
                 unsafe[importer] = unsafe[name]
@@ -247,7 +251,8 @@ class Preloader:
         self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
         self._record_new_resources()
         # Checking for side effects is slow, so check only when an import enters or leaves a package.
-        package, importer = name.partition(".")[0], self._stack[-1] if self._stack else ""
+        package = name.partition(".")[0]
+        importer = self._stack[-1] if self._stack else ""
         is_entry = not importer or package not in (importer.partition(".")[0], *STANDARD_LIBRARY)
         if is_entry:
             self._check_side_effects()

@@ -12,7 +12,9 @@ class SideEffects:
     """Tracks the global RNG states, the root logger's configuration and shared memory mappings."""
 
     def __init__(self) -> None:
-        self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
+        self._generators = _generator_states()
+        self._logging = _root_logger()
+        self._mappings = _mappings()
 
     def poll(self, *, ignore_python_rng: bool) -> str:
         """Describe what has changed since the last call, or return an empty string.
@@ -21,8 +23,12 @@ class SideEffects:
             ignore_python_rng: Ignore the global RNG of the ``random`` module. Common libraries use it to
                 generate IDs at import time.
         """
-        generators, logging, mappings = self._generators, self._logging, self._mappings
-        self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
+        generators = self._generators
+        logging = self._logging
+        mappings = self._mappings
+        self._generators = _generator_states()
+        self._logging = _root_logger()
+        self._mappings = _mappings()
         for name, state in generators.items():
             if self._generators.get(name, state) != state and not (ignore_python_rng and name == "random"):
                 return f"seeds or uses the global generator of {name}"

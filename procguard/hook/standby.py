@@ -24,7 +24,9 @@ from . import VARIABLE, channel, take_settings, trial
 from .import_log import SEEDED_KEY, SYS_PATH_KEY
 from .preload import Preloader, set_environment, version_of
 
-PR_SET_PDEATHSIG, PR_SET_NAME, PR_GET_NAME = 1, 15, 16
+PR_SET_PDEATHSIG = 1
+PR_SET_NAME = 15
+PR_GET_NAME = 16
 PROCESS_NAME = b"procguard-warm"
 CUDA_NOT_INITIALIZED = 3
 OOM_SCORE_MAX = "1000"

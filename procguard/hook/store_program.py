@@ -42,7 +42,8 @@ def main() -> None:
     agent = socket.socket(fileno=0)
     stores: dict[int, Any] = {}
     for line in agent.makefile():
-        request, problem = json.loads(line), ""
+        request = json.loads(line)
+        problem = ""
         try:
             if request is None:
                 stores.clear()

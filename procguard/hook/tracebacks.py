@@ -17,7 +17,8 @@ from types import TracebackType
 from .joining import USAGE
 from .locations import is_installed
 
-LOG_NAME, SUFFIX = "traceback.log", ".error"
+LOG_NAME = "traceback.log"
+SUFFIX = ".error"
 OTHER_ENVIRONMENT = (
     "procguard-run: the script ran with the launcher's Python, {}. If its packages are in another "
     "environment, set PYTHON_EXEC to the python of that environment."
@@ -25,7 +26,9 @@ OTHER_ENVIRONMENT = (
 
 
 def install(prefix: str, launchers_python: str | None = None) -> None:
-    previous, pid, agent = sys.excepthook, os.getpid(), os.getppid()
+    previous = sys.excepthook
+    pid = os.getpid()
+    agent = os.getppid()
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     is_quiet = os.environ.get("LOGLEVEL", "").upper() != "DEBUG"
 

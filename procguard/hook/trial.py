@@ -12,7 +12,8 @@ class Trial:
     """``variables`` has the acceptable values of each environment variable that a preloaded module read."""
 
     def __init__(self, directory: str, variables: dict[str, set[str | None]]) -> None:
-        self._path, self._variables = os.path.join(directory, FILE_NAME), variables
+        self._path = os.path.join(directory, FILE_NAME)
+        self._variables = variables
 
     def difference(self) -> str:
         """Call at the first step, when the script has set its environment variables."""

@@ -33,7 +33,9 @@ class WaitCounts:
     def take(self) -> tuple[int, int]:
         """Return and reset the counts of all samples and of those in a wait. The first call starts them."""
         counts = self._samples, self._waiting
-        self._is_on, self._samples, self._waiting = True, 0, 0
+        self._is_on = True
+        self._samples = 0
+        self._waiting = 0
         return counts
 
 

@@ -44,7 +44,8 @@ def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[st
 def is_blocked(main: Frames) -> bool:
     """Whether the main thread certainly cannot continue until an operation of c10d completes."""
     frame, line = main[-1]
-    file, function = frame.f_code.co_filename, frame.f_code.co_name
+    file = frame.f_code.co_filename
+    function = frame.f_code.co_name
     if file.endswith((C10D, RANK_GROUP)) and detect_wait_for_ranks(main) is not None:
         return True
     if function == "_engine_run_backward":  # DDP waits for its buckets at the end of the backward pass

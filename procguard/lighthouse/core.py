@@ -256,7 +256,8 @@ class Core:
             receipt = self._accounts.report(request.job_id, request.token, request.account, now)
             self._outbox.send(peer, FeedAnswer(receipt=receipt))
             return
-        job, empty = self.members.jobs.get(request.job_id), FeedAnswer(uptime_s=request.uptime_s)
+        job = self.members.jobs.get(request.job_id)
+        empty = FeedAnswer(uptime_s=request.uptime_s)
         if job is None and request.notes and (launch := self.members.launches.latest.get(request.job_id)):
             launch.early_feed = launch.take_feed(now)
             launch.early_feed.add_notes(request, now)

@@ -147,8 +147,10 @@ class JoinRequests:
         awaits_ranks = hello.claim is not None and hello.group_world_size > 1
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
-        member.group_run, member.group_world_size = hello.group_run, hello.group_world_size
-        member.provenance, member.prior_requests = hello.provenance, hello.rounds
+        member.group_run = hello.group_run
+        member.group_world_size = hello.group_world_size
+        member.provenance = hello.provenance
+        member.prior_requests = hello.rounds
         member.has_auto_timeout = hello.has_auto_timeout
         self._members.add(member)
         return member
@@ -177,10 +179,8 @@ class JoinRequests:
         must not overwrite the current one.
         """
         if hello.topic:
-            is_subscribed, current_is_subscribed = (
-                hello.topic in self._subscribed_topics,
-                slot.topic in self._subscribed_topics,
-            )
+            is_subscribed = hello.topic in self._subscribed_topics
+            current_is_subscribed = slot.topic in self._subscribed_topics
             if any(listener.topic == hello.topic for listener in slot.previous_listeners):
                 if is_subscribed and not current_is_subscribed:
                     self._restore_listener(slot)
@@ -203,7 +203,8 @@ class JoinRequests:
             listener = slot.previous_listeners.pop()
             if listener.topic in self._subscribed_topics:
                 self._members.set_topic(slot, listener.topic)
-                slot.topic, slot.listener_peer = listener.topic, listener.peer
+                slot.topic = listener.topic
+                slot.listener_peer = listener.peer
                 slot.member.group_address = listener.group_address or slot.member.group_address
                 return
 
@@ -272,7 +273,8 @@ class JoinRequests:
                 self._restore_member(job, replica_id, incarnation, reporter, now)
 
     def _set_last_quorum(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        job.last_quorum, job.standing = quorum, None
+        job.last_quorum = quorum
+        job.standing = None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)

@@ -34,7 +34,8 @@ OBJECTS_KEPT = HINT_INTERVAL + 10
 RETRY_S = 5.0
 RECORD_BYTES_MAX = 1 << 16
 RESERVE_BYTES = 8192
-_HINT, _RESERVES = f"{LEASE_DIRECTORY}/recent", f"{LEASE_DIRECTORY}/reserved"
+_HINT = f"{LEASE_DIRECTORY}/recent"
+_RESERVES = f"{LEASE_DIRECTORY}/reserved"
 _NAME = re.compile(r"([0-9]{12,17})\.json")
 
 
@@ -188,7 +189,8 @@ def _probe(storage: Storage, known: int, hint: int) -> list[int]:
     present = next((each for each in starts if each and exists(each)), None)
     if present is None:
         return _list(storage)
-    first, absent = present, present + 1
+    first = present
+    absent = present + 1
     while exists(absent):
         present, absent = absent, 2 * absent - first
     while absent - present > 1:

@@ -79,7 +79,8 @@ class Leases:
             slot.threaded = heartbeat.threaded
             self._start_lease(slot, now)
         if heartbeat.stopped is not slot.stopped:
-            slot.stopped, slot.responsive_since = heartbeat.stopped, now
+            slot.stopped = heartbeat.stopped
+            slot.responsive_since = now
             length_s = self._stopped_timeout_s(slot)
             self._timers.run_while(heartbeat.stopped, Timer.STOPPED, slot, now, length_s)
         if heartbeat.stops > member.stop_scope:
@@ -118,22 +119,27 @@ class Leases:
             self._keep_suspect(slot, now)
             return
         if timer is Timer.LEASE:
-            trigger, kind = Trigger.LEASE_EXPIRED, CauseKind.HEARTBEAT_TIMEOUT
+            trigger = Trigger.LEASE_EXPIRED
+            kind = CauseKind.HEARTBEAT_TIMEOUT
             text = f"none for {now - slot.heartbeat_at:.3f} s"
         elif timer is Timer.GRACE:
-            trigger, kind = Trigger.GRACE_EXPIRED, CauseKind.CONNECTION_LOST
+            trigger = Trigger.GRACE_EXPIRED
+            kind = CauseKind.CONNECTION_LOST
         # If a stalled process is also stopped, report SIGSTOP as the root cause.
         elif timer is Timer.STOPPED or slot.stopped:
-            trigger, kind = Trigger.STOPPED, CauseKind.STOPPED
+            trigger = Trigger.STOPPED
+            kind = CauseKind.STOPPED
         else:
             assert timer is Timer.STALLED
-            trigger, kind = Trigger.STALLED, CauseKind.STALLED
+            trigger = Trigger.STALLED
+            kind = CauseKind.STALLED
             text = f"none for {slot.progress_timeout_s:g} s in {slot.phase.name.lower()}"
         self._members.end_rank(slot, trigger, Cause(kind, text=text), now)
 
     def _postpone(self, timer: Timer, slot: Slot, now: float) -> None:
         if timer is not Timer.STOPPED:
-            slot.suspect, timer = True, Timer.GRACE
+            slot.suspect = True
+            timer = Timer.GRACE
             slot.member.transition(Trigger.EVICTION_POSTPONED, now)
         self._timers.start(timer, slot, now, EVICTION_RECHECK_S)
 
@@ -237,7 +243,8 @@ class Leases:
         elif heartbeat.phase is Phase.HEAL:
             slot.heal_progress_at = now
         slot.member.watchdog.step(Signal.ARM, now)
-        slot.progress, slot.phase = heartbeat.progress, heartbeat.phase
+        slot.progress = heartbeat.progress
+        slot.phase = heartbeat.phase
         if not slot.progress_timeout_s or slot.member.has_auto_timeout:
             return
         if heartbeat.phase is Phase.COMPUTE:

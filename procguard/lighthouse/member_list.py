@@ -200,7 +200,9 @@ class MemberList:
 
     def schedule_stop(self, member: Member, scope: StopScope, reason: str = "") -> None:
         """Schedule a graceful stop of a member or its whole job. The next quorum announces the stop."""
-        member.stop_scope, member.stop_reason, member.stop_sent_step = scope, reason, None
+        member.stop_scope = scope
+        member.stop_reason = reason
+        member.stop_sent_step = None
         self.mark_changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
         why = f": {reason}" if reason else ""

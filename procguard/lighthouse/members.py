@@ -426,7 +426,8 @@ class Job:
 
     def record_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health statistics after a member has failed or left."""
-        progress, quarantine = self.health.progress, member.health.quarantine
+        progress = self.health.progress
+        quarantine = member.health.quarantine
         if quarantine is not None:
             quarantine.incident.ended_at = now
         elif self._is_in_last_quorum(member):

@@ -23,7 +23,8 @@ SAME_INCIDENT_S = 120.0
 """A retired node counts toward a majority for this long, so that unrelated faults do not add up to one."""
 REMEMBER_S = 24 * 3600.0
 """A later job may reuse the ID after a repair that needed no reboot."""
-JOBS_MAX, AGENTS_MAX = 256, 16_384
+JOBS_MAX = 256
+AGENTS_MAX = 16_384
 
 
 class _Result(NamedTuple):

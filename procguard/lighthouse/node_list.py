@@ -84,8 +84,12 @@ class NodeList:
         self.lease_until = now + CLAIMS_S if options.restarted and options.owner else inf
         self.is_retired = False
         self.lease: LeaseUpdate | None = None
-        self._owner, self._launch = options.owner, options.launch
-        self._launches, self._runs, self._ids, self._outbox = launches, runs, ids, outbox
+        self._owner = options.owner
+        self._launch = options.launch
+        self._launches = launches
+        self._runs = runs
+        self._ids = ids
+        self._outbox = outbox
         self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
         self._claims_until = now + CLAIMS_S if options.restarted else now
         self._by_rank: dict[int, _Launcher] = {}
@@ -98,7 +102,8 @@ class NodeList:
         self._directory = self._stop_request = ""
         self._number = self._grants = 0
         self._is_lease_lost = self._has_failure = False
-        self._counted_at, self._counts = -inf, (0, 0, False)
+        self._counted_at = -inf
+        self._counts = (0, 0, False)
 
     # --- the lease
 
@@ -124,7 +129,8 @@ class NodeList:
             token != self._owner and now - each.heard_at >= SILENT_S and not self._is_forgotten(each)
             for token, each in self._launchers.items()
         ):
-            self.is_retired, self.lease_until = True, -inf
+            self.is_retired = True
+            self.lease_until = -inf
             self._outbox.log("Retiring, because another node may host the job now", level=logging.WARNING)
         return self.is_retired
 
@@ -207,10 +213,14 @@ class NodeList:
             launcher = self._launchers[request.token] = _Launcher(now, self._number)
             self._counted_at = -inf
         self._ids.observe(request.epoch, request.host)
-        launcher.host, launcher.command, launcher.step = request.host, request.command, request.step
+        launcher.host = request.host
+        launcher.command = request.command
+        launcher.step = request.step
         # A launcher that gets no answers may take over, even though its requests arrive.
-        launcher.heard_at, launcher.heard_number = now - request.silent_s, self._number
-        launcher.can_succeed, launcher.is_rank_fixed = request.can_succeed, request.is_rank_fixed
+        launcher.heard_at = now - request.silent_s
+        launcher.heard_number = self._number
+        launcher.can_succeed = request.can_succeed
+        launcher.is_rank_fixed = request.is_rank_fixed
         problem = ""
         if launcher.rank is None and request.rank is not None:
             problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
@@ -227,7 +237,8 @@ class NodeList:
     def _claim(
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
     ) -> str:
-        other, unset = self._by_rank.get(rank), Incarnation(0, 0)
+        other = self._by_rank.get(rank)
+        unset = Incarnation(0, 0)
         if (
             other is not None
             and other.was_spare
@@ -303,7 +314,8 @@ class NodeList:
                 self._outbox.log(text, job_id, level=logging.WARNING)
 
     def _state_of(self, job_id: str, rank: int, barred: set[int], now: float) -> RankState:
-        launcher, report = self._by_rank.get(rank), self._launches.latest[job_id].nodes.get(rank)
+        launcher = self._by_rank.get(rank)
+        report = self._launches.latest[job_id].nodes.get(rank)
         if self._is_training(job_id, rank):
             return RankState.UNAVAILABLE
         # Also wait after a node has left: a replacement may be starting, or the whole job may be stopping.
@@ -359,11 +371,15 @@ class NodeList:
         if (other := self._by_rank.get(rank)) is not None:
             other.rank = other.grant = None
         self._grants += 1
-        launcher.rank, launcher.grant = rank, grant or Incarnation(self._ids.epoch, self._grants)
-        self._by_rank[rank], self._counted_at, launcher.was_spare = launcher, -inf, was_spare
+        launcher.rank = rank
+        launcher.grant = grant or Incarnation(self._ids.epoch, self._grants)
+        self._by_rank[rank] = launcher
+        self._counted_at = -inf
+        launcher.was_spare = was_spare
 
     def _remove(self, request: NodeListRequest, now: float) -> None:
-        launcher, self._counted_at = self._launchers.pop(request.token, None), -inf
+        launcher = self._launchers.pop(request.token, None)
+        self._counted_at = -inf
         if launcher is not None and launcher.rank is not None:
             del self._by_rank[launcher.rank]
             drop_oldest(self._left_at, GROUPS_KEPT_MAX)
@@ -385,7 +401,8 @@ class NodeList:
             if now < self._claims_until:
                 ranked = max(ranked, 1)  # or a spare would conclude that all other nodes have exited
             has_successor = any(each.can_succeed for token, each in alive.items() if token != self._owner)
-            self._counted_at, self._counts = now, (len(alive), ranked, has_successor)
+            self._counted_at = now
+            self._counts = (len(alive), ranked, has_successor)
         return self._counts
 
     def _outcome(self, job_id: str, now: float) -> OutcomeView | None:

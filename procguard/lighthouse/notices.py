@@ -45,7 +45,8 @@ class NoticeLog:
     def regroup(self, regroup: Regroup) -> None:
         """Add a ``Regroup`` to the next batch, unless a newer one was already added."""
         if self._regroup is None or regroup.order >= self._regroup.order:
-            self._regroup, self._regroup_seq = regroup, 0
+            self._regroup = regroup
+            self._regroup_seq = 0
 
     def flush(self, epoch: int, now: float) -> NoticeBatch | None:
         """Return the batch to publish, or None if there is nothing new."""

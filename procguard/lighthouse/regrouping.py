@@ -46,7 +46,8 @@ def moves(ranks: Sequence[RankState], steps: Sequence[int]) -> dict[int, int]:
     incomplete.sort(key=priority, reverse=True)
     idle = [rank for index in reversed(incomplete) for rank in find(index, RankState.IDLE)]
     for index in incomplete:
-        gaps, donors = find(index, RankState.VACANT), [rank for rank in idle if rank // span != index]
+        gaps = find(index, RankState.VACANT)
+        donors = [rank for rank in idle if rank // span != index]
         if len(donors) >= len(gaps) and not {RankState.BARRED, RankState.UNAVAILABLE} & {*replicas[index]}:
             return dict(zip(donors, gaps, strict=False))
     return {}

@@ -125,8 +125,10 @@ class Service:
         self._counters = core.counters
         self._turn_started_at = clock()
         self._burst = _BurstDetector(self._turn_started_at)
-        self._invalid_frames, self._failed_handshakes = _RateLimitedLog(), _RateLimitedLog()
-        self._refused_keys, self._internal_errors = _RateLimitedLog(), _RateLimitedLog()
+        self._invalid_frames = _RateLimitedLog()
+        self._failed_handshakes = _RateLimitedLog()
+        self._refused_keys = _RateLimitedLog()
+        self._internal_errors = _RateLimitedLog()
         self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
         """The rejection messages that were already logged, oldest first."""

@@ -41,7 +41,8 @@ def snapshot(
     accounts: Mapping[str, Account | None] | None = None,
 ) -> Snapshot:
     """Return the state at ``now`` (monotonic seconds), with ages instead of timestamps."""
-    accounts, jobs = accounts or {}, sorted(jobs, key=lambda job: job.job_id)
+    accounts = accounts or {}
+    jobs = sorted(jobs, key=lambda job: job.job_id)
     return Snapshot(
         epoch,
         uptime_s,

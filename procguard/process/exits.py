@@ -148,7 +148,8 @@ def _from_wait_status(status: int | None, *, oom: bool) -> Exit:
         code = status >> 8 & 0xFF
         remark = f" ({EXEC_FAILED_CODES[code]})" if code in EXEC_FAILED_CODES else ""
         return Exit(ExitKind.ERROR if code else ExitKind.CLEAN, code, text=f"exit code {code}{remark}")
-    name, core = signal_name(number), bool(status & 0x80)
+    name = signal_name(number)
+    core = bool(status & 0x80)
     if number == signals.SIGKILL and oom:
         return Exit(ExitKind.OOM, signal=name, text="killed by the OOM killer")
     text = f"killed by {name}" + (", core dumped" if core else "")

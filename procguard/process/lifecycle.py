@@ -269,10 +269,12 @@ class Lifecycle:
         elif self.stage is Stage.UNKILLABLE:
             yield CommandDone(command.command, False)
         elif command.delay_s > 0:
-            self.stage, self.start_at = Stage.WAITING, now + command.delay_s
+            self.stage = Stage.WAITING
+            self.start_at = now + command.delay_s
             yield CommandDone(command.command, True)
         else:
-            self.stage, self.start_at = Stage.IDLE, inf
+            self.stage = Stage.IDLE
+            self.start_at = inf
             self._spawning = command
             yield Spawn()
 
@@ -280,7 +282,8 @@ class Lifecycle:
         if self.stage in (Stage.IDLE, Stage.WAITING):
             if self.stage is Stage.WAITING:
                 self._idle_state = WorkerState.STOPPED
-            self.stage, self.start_at = Stage.IDLE, inf
+            self.stage = Stage.IDLE
+            self.start_at = inf
             yield CommandDone(command.command, True)
         elif self.stage is Stage.UNKILLABLE:
             yield CommandDone(command.command, False)
@@ -307,8 +310,12 @@ class Lifecycle:
     # --- process events ---
 
     def _spawned(self) -> Iterator[Effect]:
-        self.stage, self._idle_state = Stage.RUNNING, WorkerState.STOPPED
-        self._main_process_running, self._stop_cause, self._killed, self._deadline = True, None, False, inf
+        self.stage = Stage.RUNNING
+        self._idle_state = WorkerState.STOPPED
+        self._main_process_running = True
+        self._stop_cause = None
+        self._killed = False
+        self._deadline = inf
         yield PublishStarted()
         if self._spawning and self._spawning.command:
             yield CommandDone(self._spawning.command, True)
@@ -318,7 +325,8 @@ class Lifecycle:
         assert self._spawning is not None, "SpawnFailed arrived without a pending Spawn"
         self.last_exit = not_started(why)
         self._idle_state = WorkerState.FAILED
-        command, self._spawning = self._spawning.command, None
+        command = self._spawning.command
+        self._spawning = None
         # No caller is waiting on a delayed start, so report its failure as an exit event.
         yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
 
@@ -337,7 +345,8 @@ class Lifecycle:
     def _orphans_found(self, count: int) -> Iterator[Effect]:
         if count or self._main_process_running or self.stage not in (Stage.CLEANUP, Stage.UNKILLABLE):
             return
-        self.stage, self._deadline = Stage.IDLE, inf
+        self.stage = Stage.IDLE
+        self._deadline = inf
         yield CleanUp()
         yield from self._complete_pending_stops(True)
 
@@ -354,7 +363,8 @@ class Lifecycle:
                 self._stop_cause = with_timeout_note(self._stop_cause, self.stop_timeout_s)
             yield from self._kill(now)
         else:
-            self.stage, self._deadline = Stage.UNKILLABLE, inf
+            self.stage = Stage.UNKILLABLE
+            self._deadline = inf
             if self._main_process_running:
                 self.last_exit = Exit(
                     ExitKind.UNKILLABLE,

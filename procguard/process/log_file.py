@@ -188,7 +188,8 @@ class LogFile:
         """Handle truncation, deletion or renaming of the file by another program, such as logrotate."""
         assert self._position is not None
         with self._run_lock:
-            size, log = size_of(self.path), self._open_log
+            size = size_of(self.path)
+            log = self._open_log
             detached = log if log is not None and not log.is_attached else None
             if detached is not None:
                 size = size_of(self.path)  # the earlier stat may have raced with a delete or rename

@@ -97,13 +97,15 @@ def read_part(path: Path, position: Position, offset: int | None, bytes_max: int
     end = position.start + size_of(path)
     wanted = end - bytes_max if offset is None else offset
     wanted = min(max(wanted, position.kept_from), end)
-    number, begin = 0, position.start
+    number = 0
+    begin = position.start
     while wanted < begin:
         size = size_of(backup(path, number + 1))
         if not size:
             wanted = begin
             break
-        number, begin = number + 1, begin - size
+        number = number + 1
+        begin = begin - size
     content = b""
     for each in range(number, -1, -1):
         file = backup(path, each) if each else path

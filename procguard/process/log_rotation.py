@@ -85,7 +85,8 @@ class LogFiles:
         """
         file = self._file(path)
         file.begin_run(descriptor, writer)
-        file.bytes_max, file.backups = bytes_max, backups
+        file.bytes_max = bytes_max
+        file.backups = backups
         with self._lock:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="procguard-output", daemon=True)
@@ -165,7 +166,8 @@ class LogFiles:
             return self._files.setdefault(path, LogFile(path))
 
     def _run(self) -> None:
-        pause_s, checked_at = CHECK_INTERVAL_S, time.monotonic()
+        pause_s = CHECK_INTERVAL_S
+        checked_at = time.monotonic()
         while not self._closing.wait(pause_s):
             now = time.monotonic()
             try:

@@ -486,7 +486,8 @@ class OrphanSweeper:
     """
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
-        self._context, self._workers = context, workers
+        self._context = context
+        self._workers = workers
         self._requested: dict[Worker, bool] = {}
         """Maps each worker with a pending request to whether its orphans should get SIGKILL."""
 

@@ -100,7 +100,8 @@ def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bo
 
     Adds the process groups of matching session leaders to ``groups``. Returns whether any process matched.
     """
-    me, found = os.getpid(), False
+    me = os.getpid()
+    found = False
     for name in os.listdir("/proc"):
         if not name.isdigit() or int(name) == me:
             continue

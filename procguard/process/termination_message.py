@@ -86,10 +86,12 @@ def _torchrun_root_cause(lines: Sequence[str]) -> str:
     start = len(lines) - 1 - lines[::-1].index(_ROOT_CAUSE)
     block = lines[start + 1 :]
     fields = {field[1]: field[2] for line in block if (field := _FIELD.fullmatch(line))}
-    rank, code = fields.get("rank", "").partition(" ")[0], _EXIT_CODE.match(fields.get("exitcode", ""))
+    rank = fields.get("rank", "").partition(" ")[0]
+    code = _EXIT_CODE.match(fields.get("exitcode", ""))
     if not rank.isdecimal() or code is None:
         return ""
-    number, host = int(code[0]), fields.get("host", "")
+    number = int(code[0])
+    host = fields.get("host", "")
     who = f"rank {rank}" + (f" on {host}" if host not in ("", "localhost") else "")
     how = f"killed by {signal_name(-number)}" if number < 0 else f"exited with code {number}"
     error = _exception_in_root_cause(block) or (_rank_exception(lines[:start], rank) if number == 1 else "")

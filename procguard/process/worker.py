@@ -153,13 +153,15 @@ class Worker:
     def _set_log_paths(self) -> None:
         self._stream: Path | None = None
         if self.output is not None:
-            stdout, stderr = self.output.stdout, self.output.stderr
+            stdout = self.output.stdout
+            stderr = self.output.stderr
             self.log_file = stdout if isinstance(stdout, Path) else NOWHERE
             self.error_file = stderr if isinstance(stderr, Path) else NOWHERE
             return
         name = self.config.log_file
         if name and is_stream(name):
-            self._stream, name = Path(name), None
+            self._stream = Path(name)
+            name = None
         self.log_file = Path(name or self._context.logs / f"{self.config.worker_id}.log")
         self.error_file = error_file_of(self.log_file)
 
@@ -175,7 +177,8 @@ class Worker:
         ``future`` completes after the spawn attempt, or once a delayed start is queued.
         """
         self._handle_pending_exit()
-        self.environment, self.output = environment, output
+        self.environment = environment
+        self.output = output
         self._handle_event(lifecycle.StartRequested(self._register_command(future), delay_s))
 
     def stop(self, future: Future[bool], stop: Stop, *, force: bool) -> None:
@@ -212,7 +215,8 @@ class Worker:
         process = self._find_main_process(record, live_processes)
         token = next((token for token, found in live_processes if process and found.pid == process.pid), "")
         token = token or (record.token if record else live_processes[0][0])
-        self._process, self._token = process, token
+        self._process = process
+        self._token = token
         self.orphan_search = _orphan_search(self.key, process, adopted=True)
         self._started_at = record.started_at if record else None
         self._start_count += 1
@@ -373,7 +377,8 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_and_write_record(self) -> tuple[MainProcess, Record]:
-        config, records = self.config, self._context.book
+        config = self.config
+        records = self._context.book
         pid_file = self._configured_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
             if pid_file:
@@ -383,7 +388,8 @@ class Worker:
             output = self.output or Output(self.log_file, self.error_file)
             stdout, stderr = (self._open_output(each, opened) for each in (output.stdout, output.stderr))
             self._forward_output()
-            token, now = records.new_token(self._name), time.time()
+            token = records.new_token(self._name)
+            now = time.time()
             ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
             records.write(intent)
@@ -403,14 +409,18 @@ class Worker:
             record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
             records.write(record)
             undo.pop_all()
-        self._token, self._started_at, self._pid_file = token, now, pid_file
+        self._token = token
+        self._started_at = now
+        self._pid_file = pid_file
         self.orphan_search = _orphan_search(self.key, process)
         if pid_file:
             pid_file.write(process.pid)
         return process, record
 
     def _watch(self, process: MainProcess, record: Record | None) -> None:
-        self._process, self._orphan_count, self.stopped_by_stop_all = process, 0, False
+        self._process = process
+        self._orphan_count = 0
+        self.stopped_by_stop_all = False
         self._config_hash_at_start = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
         if process.is_adopted:
@@ -449,7 +459,8 @@ class Worker:
                 self._pid_file.remove(self._process.pid)
             self._process.close()
         self._orphan_count -= len(self._trackers)
-        self._trackers, self._kill_trackers_at = set(), inf
+        self._trackers = set()
+        self._kill_trackers_at = inf
         self._context.loop.call_at((self, "trackers"), inf, self._kill_orphans)
         if self._orphan_count:
             daemon = self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
@@ -495,7 +506,8 @@ class Worker:
         )
 
     def _open_output(self, target: Path | int, opened: contextlib.ExitStack) -> int:
-        rotation, log_files = self.config.log_rotation, self._context.log_files
+        rotation = self.config.log_rotation
+        log_files = self._context.log_files
         if isinstance(target, int):
             descriptor = os.dup(target)
         else:

@@ -68,8 +68,11 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
     """Add an event to the record, unless the record already includes it."""
     feed, number, at, event, server = entry
     if feed not in record.feeds:
-        record.feeds, record.position, record.declared_s = [*record.feeds, feed][-FEEDS_MAX:], 0, 0.0
-        record.began_at, record.rollback = record.began_at or at, None
+        record.feeds = [*record.feeds, feed][-FEEDS_MAX:]
+        record.position = 0
+        record.declared_s = 0.0
+        record.began_at = record.began_at or at
+        record.rollback = None
         record.takeover = record.outage = None
         record.previous_server, record.server = record.server, None
         _pause(record, at).is_takeover = len(record.feeds) > 1
@@ -113,8 +116,10 @@ def _apply_event(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRecord:
     """Return a copy that accounts for everything up to ``at``."""
     record = deepcopy(record)
-    record.outcome, record.updated_at = outcome, at
-    stalled_until, record.stalled_s = min(at, (record.accounted_at or 0.0) + record.stalled_s), 0.0
+    record.outcome = outcome
+    record.updated_at = at
+    stalled_until = min(at, (record.accounted_at or 0.0) + record.stalled_s)
+    record.stalled_s = 0.0
     if (pause := record.pause) is not None:
         _settle(record, pause, 0.0, _end_of_loss(record, pause, at))
     # A script that has finished was idle after its last step, which is not a stall.
@@ -159,7 +164,8 @@ def _add(totals: dict[str, Any], key: str, amount: float) -> None:
 
 
 def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    steps, pause = event.step - record.step, record.pause
+    steps = event.step - record.step
+    pause = record.pause
     if steps <= 0:
         return
     record.step = event.step
@@ -167,7 +173,8 @@ def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if pause is not None and pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
         pause.steps += steps
         return
-    declared_s, record.declared_s = max(0.0, event.seconds - record.declared_s), event.seconds
+    declared_s = max(0.0, event.seconds - record.declared_s)
+    record.declared_s = event.seconds
     if pause is not None:
         _settle(record, pause, steps * record.step_s + declared_s, at)
         _update(
@@ -197,7 +204,8 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
     if record.first_commit_at is None:  # starting up is not a loss
         return
     _mark(pause, pause.category, at)
-    parts, total_s = pause.seconds, sum(pause.seconds.values())
+    parts = pause.seconds
+    total_s = sum(pause.seconds.values())
     _deduct(parts, [*parts], pause.steps * record.step_s)
     _deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
     for category, seconds in parts.items():
@@ -212,7 +220,8 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
 
 def _blame_storage(record: LaunchRecord, pause: Pause, problem: str, outage_s: float) -> None:
     """Turn the part of a finished pause that the storage caused into a stall."""
-    parts, total_s = dict(pause.seconds), sum(pause.seconds.values())
+    parts = dict(pause.seconds)
+    total_s = sum(pause.seconds.values())
     if (stalled_s := min(outage_s, total_s)) < OUTAGE_S_MIN:  # training continued without a lighthouse
         return
     _deduct(parts, sorted(parts, key=parts.__getitem__, reverse=True), stalled_s)
@@ -258,7 +267,8 @@ def _charge(record: LaunchRecord, keys: set[str], category: str, seconds: float,
 
 
 def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    name, known = event.replica, record.members.get(event.replica)
+    name = event.replica
+    known = record.members.get(event.replica)
     if known is not None and known.incarnation == event.text:
         known.feed, known.hosts = record.feeds[-1], known.hosts or event.hosts
         return
@@ -283,7 +293,8 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    pause, before = _pause(record, at), record.step
+    pause = _pause(record, at)
+    before = record.step
     if record.first_step is None:
         record.first_step = event.step
     record.step = max(before, event.step)
@@ -296,7 +307,8 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         _mark(pause, pause.category, at)
     else:
         _mark(pause, "healing" if pause.has_joins else "repeated", at)
-    pause.category, pause.needs_quorum = "healing" if pause.has_joins else "restart", False
+    pause.category = "healing" if pause.has_joins else "restart"
+    pause.needs_quorum = False
     pause.steps += max(0, event.step - before)
     if event.step > before:
         _redate_lost_nodes(record, pause, event.step, at)
@@ -364,7 +376,8 @@ def _remove(record: LaunchRecord, name: str, at: float) -> bool:
 
 def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | None:
     """Return the event with the hosts at fault, or None if the record already includes its cause."""
-    name, member = event.replica, record.members.get(event.replica)
+    name = event.replica
+    member = record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
         if member is not None:
             return event._replace(
@@ -383,7 +396,8 @@ def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | N
 
 
 def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    name, member = event.replica, record.members.get(event.replica)
+    name = event.replica
+    member = record.members.get(event.replica)
     note = None if event.kind is EventKind.EXCLUSION else record.early_notes.pop(name, None)
     began_at = min(at - event.seconds, note.began_at if note else at)
     stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
@@ -410,7 +424,8 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         else:
             _mark(pause, "repeated", min(began_at, due_at))
         _mark(pause, "detection", at)
-        pause.category, pause.needs_quorum = "restart", True
+        pause.category = "restart"
+        pause.needs_quorum = True
         # If the replica fails while it rejoins, this pause belongs to the new failure alone.
         since = record.accounted_at or 0.0
         pause.keys &= {each.key for each in record.incidents if each.replica != name or each.at >= since}
@@ -437,7 +452,8 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    name, noted_at = event.replica, at - event.delay_s
+    name = event.replica
+    noted_at = at - event.delay_s
     began_at = max(record.began_at, noted_at - event.seconds)
     note = Note(event.text, event.detail, began_at, event.hosts, event.culprits)
     if (incident := _incident_at(record, name, noted_at)) is not None:
@@ -524,7 +540,8 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
         if record.pause is not None and incident.key in record.pause.keys:
             parts = record.pause.seconds
         else:
-            parts, earlier_s = record.lost_s, min(earlier_s, incident.lost_s)
+            parts = record.lost_s
+            earlier_s = min(earlier_s, incident.lost_s)
         _add(parts, "detection", min(earlier_s, parts.get("restart", 0.0)))
         _deduct(parts, ["restart"], earlier_s)
     if note.culprits and explained.kind == "failure":  # the first rank to exit may only have lost its peer

@@ -63,7 +63,9 @@ def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: 
     # If a replica has finished or left, its node may have handed the lighthouse over.
     if not (server and record.server) or server == record.server or len(record.members) < record.replicas:
         return
-    host, at, key = record.server[1], record.accounted_at or record.began_at, f"{record.feeds[-1]}/server"
+    host = record.server[1]
+    at = record.accounted_at or record.began_at
+    key = f"{record.feeds[-1]}/server"
     names = [name for name, member in record.members.items() if host in member.hosts]
     if names and all(each.key != key for each in record.incidents):
         loss = Incident(key, "failure", at, max(step, record.step), names[0], (host,), LOST_UNSEEN)

@@ -12,7 +12,8 @@ from msgspec import Meta, Struct
 from procguard.wire.messages import Text, UInt63
 
 Time = Annotated[float, Meta(ge=0, le=1e11)]
-CHECKPOINTS_MAX, NODES_MAX = 200, 5_000
+CHECKPOINTS_MAX = 200
+NODES_MAX = 5_000
 _BOUNDED = Meta(max_length=4 * NODES_MAX)
 Mode = Literal["", "one_world", "replicas"]
 

@@ -47,7 +47,8 @@ class Journal:
     """
 
     def __init__(self, token: str) -> None:
-        self.record, self.cursor = LaunchRecord(), ("", 0)
+        self.record = LaunchRecord()
+        self.cursor = ("", 0)
         self.is_inherited = False
         self._token = token
         self._is_renumbered = False
@@ -72,10 +73,12 @@ class Journal:
         self, attempt: int, hosts: Sequence[str], at: float, tag: str = "", *, has_former_spare: bool = False
     ) -> None:
         self._is_renumbered |= has_former_spare and not attempt
-        self.is_inherited, self.record.stalled_s = False, 0.0
+        self.is_inherited = False
+        self.record.stalled_s = 0.0
         if self.record.members:
             self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
-        self._attempts, self._step = [*self._attempts[:1], attempt], None
+        self._attempts = [*self._attempts[:1], attempt]
+        self._step = None
         self.add(described(EventKind.JOIN, "", hosts, f"{tag}{attempt}"), at)
 
     def stepped(self, step: int, at: float, idle_s: float = 0.0, first_step: int | None = None) -> None:
@@ -111,10 +114,8 @@ class Journal:
         return self.record.timed_steps >= WARMUP_STEPS and self._idle_s > limit_s
 
     def _add_stall(self, step: int, at: float) -> None:
-        gap_s, text = (
-            at - (self.record.accounted_at or at),
-            f"no progress for {format_duration(self._idle_s)}",
-        )
+        gap_s = at - (self.record.accounted_at or at)
+        text = f"no progress for {format_duration(self._idle_s)}"
         self.add(FeedEvent(EventKind.STALL, text=text, seconds=self._idle_s), at)
         busy_s = max(0.0, gap_s - self._idle_s - (step - self.record.step) * self.record.step_s)
         self.add(FeedEvent(EventKind.COMMIT, step, seconds=self.record.declared_s + busy_s), at)
@@ -147,7 +148,8 @@ class Journal:
                 return False
             knows_more = stored.feeds[0] not in own.feeds or (entries[0].number or 0) > 1
         if knows_more:
-            self.record, stored.outcome = stored, None
+            self.record = stored
+            stored.outcome = None
             for entry in filter(None, [*entries, self._commit]):
                 apply(stored, entry)
         return True
@@ -160,4 +162,5 @@ class Journal:
         if self._commit is not None and self._attempts:  # the lighthouse's feed includes this commit itself
             self._entries.append(self._commit)
         self._entries.append(entry)
-        self.cursor, self._commit = (entry.feed, entry.number), None
+        self.cursor = (entry.feed, entry.number)
+        self._commit = None

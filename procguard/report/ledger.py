@@ -23,8 +23,10 @@ class Ledger:
     """Hold ``lock`` to change the journal or a collection, and to call an ``add_`` method."""
 
     def __init__(self, token: str) -> None:
-        self.began_at, self.origin = time.time(), time.monotonic()
-        self.journal, self.lock = Journal(token), threading.Lock()
+        self.began_at = time.time()
+        self.origin = time.monotonic()
+        self.journal = Journal(token)
+        self.lock = threading.Lock()
         self.warnings: dict[str, str] = {}
         self.own_facts: dict[str, Any] = {}
         self.delivered: list[str] = []
@@ -60,7 +62,8 @@ class Ledger:
             record.launched_at = record.launched_at or min(self.began_at, record.began_at or self.began_at)
             warnings = record.warnings | self.warnings
             record.warnings = {topic: text for topic, text in warnings.items() if text}
-            record.facts, record.delivered = replace(record.facts, **self.own_facts), [*self.delivered]
+            record.facts = replace(record.facts, **self.own_facts)
+            record.delivered = [*self.delivered]
         record.updated_at = self.ended_at or self.now()
         return record
 

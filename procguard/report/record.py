@@ -13,10 +13,14 @@ from procguard.wire.messages import Text, UInt63
 
 VERSION = 1
 Time = Annotated[float, Meta(ge=0, le=1e11)]
-INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
+INCIDENTS_MAX = 1_000
+SPANS_MAX = 5_000
+HOSTS_MAX = 5_000
+FEEDS_MAX = 100
 DIVERGENCES_MAX = 100
 DELIVERED_MAX = 4 * INCIDENTS_MAX
-_BOUNDED, _FEW = Meta(max_length=4 * HOSTS_MAX), Meta(max_length=2 * INCIDENTS_MAX)
+_BOUNDED = Meta(max_length=4 * HOSTS_MAX)
+_FEW = Meta(max_length=2 * INCIDENTS_MAX)
 """Writers keep the limits above. Readers reject a record far beyond them, which could take minutes."""
 Hosts = Annotated[tuple[Text, ...], _BOUNDED]
 Outcome = Literal["finished", "stopped", "failed"]

@@ -73,14 +73,16 @@ class Recorder:
     """
 
     def __init__(self, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
-        self._directory, self._is_writer = directory, is_writer
+        self._directory = directory
+        self._is_writer = is_writer
         self._token = uuid4().hex
         self._ledger = Ledger(self._token)
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
         self._closed: LaunchRecord | None = None
         self._summary: Summary | None = None
         self._is_external = False
-        self._stop_following, self._wake = threading.Event(), threading.Event()
+        self._stop_following = threading.Event()
+        self._wake = threading.Event()
         self._follower: threading.Thread | None = None
         self._writer = RecordWriter(self._ledger, directory, is_writer)
 
@@ -88,7 +90,8 @@ class Recorder:
         self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False
     ) -> None:
         """Take the events from a lighthouse. Unless it is external, the writer's launcher runs it."""
-        self._is_external, self._writer.has_feed = is_external, True
+        self._is_external = is_external
+        self._writer.has_feed = True
         self._follower = self._follower or start_thread(
             "procguard-report", lambda: self._follow(connect, job_id)
         )
@@ -291,7 +294,8 @@ class Recorder:
             self._closed = record = closed(record, outcome, record.updated_at)
             duration_s = record.updated_at - (record.launched_at or self._ledger.began_at)
             ratio = goodput(record.productive_s, record.observed_s)
-            previous, first = record.previous_step, record.first_step
+            previous = record.previous_step
+            first = record.first_step
             repeated = None if previous is None or first is None else max(0, previous - first)
             self._summary = Summary(
                 record.step,
@@ -317,7 +321,8 @@ class Recorder:
         with closing(Observer(connect(), RECONNECT_AFTER_S)) as observer:
             while True:
                 self._wake.clear()
-                is_last, answer = self._stop_following.is_set(), None
+                is_last = self._stop_following.is_set()
+                answer = None
                 observer.send(request := self._request(job_id))
                 deadline = time.monotonic() + ANSWER_S
                 while answer is None and (left_s := deadline - time.monotonic()) > 0:
@@ -334,7 +339,8 @@ class Recorder:
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()
         with self._ledger.lock:
-            now, pending = time.monotonic(), islice(self._notes.items(), NOTES_MAX)
+            now = time.monotonic()
+            pending = islice(self._notes.items(), NOTES_MAX)
             notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
             request = FeedRequest(
                 job_id, self._token, *self._ledger.journal.cursor, now - self._ledger.origin, *roles, notes

@@ -29,7 +29,8 @@ class StandIn:
         """If this node still ``awaits_round``, a writer that was stopped has not ended the launch."""
         # ``updated_at`` only identifies a write here, because the nodes' clocks can differ.
         if stored.updated_at != self._seen:
-            self._seen, self._changed_at = stored.updated_at, now
+            self._seen = stored.updated_at
+            self._changed_at = now
         has_expired = now - self._changed_at >= self._expiry_s
         is_open = stored.outcome is None or (stored.outcome == "stopped" and awaits_round)
         return is_open and (has_expired or stored.updated_at == self._written)

@@ -16,7 +16,8 @@ from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.local import NotRegularFile
 from procguard.system.decoding import resolved
 
-REPORT_DIRECTORY, PAGE_NAME = ".procguard-report", "report.html"
+REPORT_DIRECTORY = ".procguard-report"
+PAGE_NAME = "report.html"
 PAGE_TITLE = "<title>ProcGuard report</title>"
 LAUNCHES_MAX = 500
 RECORD_BYTES_MAX = 1 << 25

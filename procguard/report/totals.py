@@ -133,10 +133,12 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         if 0 < gap_s < RESUMED_WITHIN_S:
             useful_s = min(gap_s, after.step_s + max(0.0, -repeated_s))
             lost["restart"] += gap_s - useful_s
-            observed_s, productive_s = observed_s + gap_s, productive_s + useful_s
+            observed_s = observed_s + gap_s
+            productive_s = productive_s + useful_s
         if steps > 0:
             lost["repeated"] += repeated_s
-            steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
+            steps_lost = steps_lost + steps
+            productive_s = productive_s - repeated_s
         keys = last_keys.get(before.began_at, set())
         _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
     if trained:
@@ -221,7 +223,8 @@ def _charge_relaunch(
     if not ending:
         kind, cause = _ENDINGS[before.outcome]
         before.failures += kind == "failure"
-        ending, at = [len(before.incidents)], before.accounted_at or before.updated_at
+        ending = [len(before.incidents)]
+        at = before.accounted_at or before.updated_at
         before.incidents.append(Incident(f"{before.feeds[-1]}/end", kind, at, before.step, "", (), cause))
     for nth in ending:
         each = before.incidents[nth]

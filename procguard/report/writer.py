@@ -54,15 +54,21 @@ class RecordWriter:
         self.has_feed = self.is_answered = self.is_appointed = self.is_writing = False
         self.final: LaunchRecord | None = None
         self.page = ""
-        self._ledger, self._directory, self._is_writer = ledger, directory, is_writer
+        self._ledger = ledger
+        self._directory = directory
+        self._is_writer = is_writer
         # A spare waits longer, because any node that has trained knows more.
-        self._stand_in, self._heir = StandIn(2 * WRITE_S), StandIn(5 * WRITE_S)
+        self._stand_in = StandIn(2 * WRITE_S)
+        self._heir = StandIn(5 * WRITE_S)
         self._event_reader = EventReader()
         self._sharing: threading.Thread | None = None
         self._awaits_writer = self._has_warned = False
-        self._name, self._serial, self._written_at = "", 0, ledger.origin
+        self._name = ""
+        self._serial = 0
+        self._written_at = ledger.origin
         self._earlier: dict[str, LaunchRecord | None] = {}
-        self._stop, self._finished = threading.Event(), threading.Event()
+        self._stop = threading.Event()
+        self._finished = threading.Event()
         self._thread = start_thread("procguard-report", self._run)
 
     def share(self, event: NodeEvent) -> None:
@@ -106,10 +112,13 @@ class RecordWriter:
             self._ensure_end_is_stored()
 
     def _keep_writing(self) -> None:
-        written, due_at, is_last = None, 0.0, False
+        written = None
+        due_at = 0.0
+        is_last = False
         while not is_last:
             is_last = self._stop.wait(POLL_S)
-            directory, journal = self._directory(), self._ledger.journal
+            directory = self._directory()
+            journal = self._ledger.journal
             cursor = journal.cursor
             writes = self.is_appointed or self._is_writer()
             # A successor needs the step time to account for the steps after the last write.
@@ -123,7 +132,8 @@ class RecordWriter:
             if has_record and (is_last or state != written or time.monotonic() >= due_at):
                 if written is None or written[0] != state[0]:
                     self._name = ""
-                written, due_at = state, time.monotonic() + WRITE_S
+                written = state
+                due_at = time.monotonic() + WRITE_S
                 try:
                     writes = self._store(directory, writes, is_last)
                 except (OSError, ValueError, UsageError) as error:
@@ -198,11 +208,13 @@ class RecordWriter:
     def _write(self, storage: Storage, directory: str, page: str, *, is_standing_in: bool) -> None:
         """Only the last write has a ``page``."""
         record = self._ledger.current()
-        record.serial, record.outcome = self._serial + 1, self._ledger.outcome
+        record.serial = self._serial + 1
+        record.outcome = self._ledger.outcome
         store.write_launch(storage, self._name, record)
         for lease in self._stand_in, self._heir:
             lease.wrote(record if is_standing_in else None)
-        self._serial, self._written_at = self._serial + 1, time.monotonic()
+        self._serial = self._serial + 1
+        self._written_at = time.monotonic()
         if self._serial == 1:
             store.prune(storage)
         # Earlier launches are read in advance, because a preempted job has little time to exit.
@@ -238,7 +250,8 @@ class RecordWriter:
             if writes and not self.is_writing:
                 self._ledger.journal.merge(stored)
             if writes:
-                self._name, self._serial = name, stored.serial
+                self._name = name
+                self._serial = stored.serial
                 self._adopt(stored)
             else:
                 self._ledger.journal.record.facts = stored.facts
@@ -247,10 +260,12 @@ class RecordWriter:
 
     def _inherits(self, storage: Storage) -> bool:
         """Return whether this spare continues the record, because no node that trained is left to do so."""
-        ledger, (name, stored) = self._ledger, store.newest_launch(storage)
+        ledger = self._ledger
+        (name, stored) = store.newest_launch(storage)
         if stored is None or not stored.attempt or stored.updated_at < ledger.began_at - IN_USE_S:
             return False
-        writes, loss = self._heir.should_write(stored, time.monotonic()), ""
+        writes = self._heir.should_write(stored, time.monotonic())
+        loss = ""
         with ledger.lock:
             if not ledger.is_orphaned:  # a round has formed during the read
                 return False
@@ -263,7 +278,8 @@ class RecordWriter:
             elif not writes and ledger.journal.is_inherited:
                 ledger.journal = Journal(uuid4().hex)
         if writes:
-            self._name, self._serial = name, stored.serial
+            self._name = name
+            self._serial = stored.serial
         if loss:
             _log.warning("%s", event_line(stored.step, loss).text)
         return writes
@@ -274,8 +290,10 @@ class RecordWriter:
         has_ended = ledger.outcome == "stopped" or self._awaits_writer
         if self.has_feed or self.is_writing or self.final or not (self.page and has_ended):
             return
-        directory, stopped_at = self._directory(), ledger.signaled_at or ledger.ended_at or 0.0
-        storage, first = storage_at(locate(directory), store.RETRY_S), None
+        directory = self._directory()
+        stopped_at = ledger.signaled_at or ledger.ended_at or 0.0
+        storage = storage_at(locate(directory), store.RETRY_S)
+        first = None
         while True:
             name, stored = store.newest_launch(storage)
             if stored is None or stored.outcome or not is_same_attempt(ledger.journal.record, stored):
@@ -289,13 +307,16 @@ class RecordWriter:
         with ledger.lock:
             ledger.journal.merge(stored)
             self._adopt(stored)
-        self._name, self._serial = name, stored.serial
+        self._name = name
+        self._serial = stored.serial
         self._write(storage, directory, store.page_name(storage), is_standing_in=True)
 
     def _adopt(self, stored: LaunchRecord) -> None:
         """Take what only the previous writer knew. Call this with the lock held."""
         own = self._ledger.journal.record
-        own.facts, own.warnings, own.launched_at = stored.facts, stored.warnings, stored.launched_at
+        own.facts = stored.facts
+        own.warnings = stored.warnings
+        own.launched_at = stored.launched_at
         self._ledger.add_delivered(stored.delivered)
 
     def _await_final_record(self, storage: Storage) -> LaunchRecord | None:
@@ -316,7 +337,8 @@ class RecordWriter:
         """Choose the name under which to store this launch, if any, and return its stored outcome."""
         names = store.launch_names(storage)
         stored = store.read_launch(storage, names[-1]) if names else None
-        self._name, self._serial = store.next_name(names), 0
+        self._name = store.next_name(names)
+        self._serial = 0
         if stored is None:
             return None
         outcome = stored.outcome
@@ -329,7 +351,8 @@ class RecordWriter:
         if is_own or stored.updated_at >= self._ledger.began_at:  # the writer's node may have started sooner
             previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None
         if is_own:
-            self._name, self._serial = names[-1], stored.serial
+            self._name = names[-1]
+            self._serial = stored.serial
         elif outcome is None and self._ledger.now() - stored.updated_at < IN_USE_S and not has_trained:
             self._name = ""  # a launch that is rejected, because the directory is in use, must not change it
         if previous is not None:

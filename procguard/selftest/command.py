@@ -72,7 +72,8 @@ def selftest(
     def show(text: str) -> None:
         click.echo(f"[{time.monotonic() - began_at:3.0f} s] {text}", err=True)
 
-    rows, machine = [], Machine({}, [])
+    rows = []
+    machine = Machine({}, [])
     if checkpoint_dir:
         show(f"Testing {checkpoint_dir}")
         rows += check_storage(locate(checkpoint_dir))

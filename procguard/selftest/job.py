@@ -45,8 +45,10 @@ class OutOfTime(JobFailed):
 
 class Job:
     def __init__(self, directory: Path, deadline: float) -> None:
-        self._directory, self._deadline = directory, deadline
-        self._log, self._journal = directory / "log", directory / JOURNAL_FILE
+        self._directory = directory
+        self._deadline = deadline
+        self._log = directory / "log"
+        self._journal = directory / JOURNAL_FILE
         self._wait_s = WAIT_SHARE * (deadline - time.monotonic())
         directory.mkdir()
         self._log.touch()

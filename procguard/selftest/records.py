@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-PLAIN, WORLD, REPLICAS, AUTO = "plain PyTorch", "one world", "two replicas", "auto-prepare"
-PLAN_FILE, JOURNAL_FILE, MACHINE_FILE = "plan.json", "journal.jsonl", "machine.json"
+PLAIN = "plain PyTorch"
+WORLD = "one world"
+REPLICAS = "two replicas"
+AUTO = "auto-prepare"
+PLAN_FILE = "plan.json"
+JOURNAL_FILE = "journal.jsonl"
+MACHINE_FILE = "machine.json"
 
 
 class Machine(Struct):

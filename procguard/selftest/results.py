@@ -10,7 +10,10 @@ from typing import Literal, NamedTuple
 
 from procguard.selftest.records import REPLICAS, Commit
 
-KILL, FREEZE, KILL_ALL, PREEMPTION = "kill", "freeze", "kill all", "preemption"
+KILL = "kill"
+FREEZE = "freeze"
+KILL_ALL = "kill all"
+PREEMPTION = "preemption"
 TOLERANCE = 1e-3
 """Relative to how far training has moved the weights. Replicas sum gradients in another order than DDP."""
 
@@ -38,10 +41,12 @@ def matches(commit: Commit, expected: Commit) -> bool:
 
 
 def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
-    before, after = commits[: fault.first], commits[fault.first : fault.end]
+    before = commits[: fault.first]
+    after = commits[fault.first : fault.end]
     times = sorted(each.at for each in (before[-1], *after))
     pause_s = max(later - earlier for earlier, later in pairwise(times)) - fault.idle_s
-    seen, repeated = {(each.worker, each.step) for each in before}, set()
+    seen = {(each.worker, each.step) for each in before}
+    repeated = set()
     for each in after:
         if (each.worker, each.step) in seen:
             repeated.add(each.step)

@@ -57,11 +57,15 @@ class _Trial:
     """One mode's job. Its first error ends it."""
 
     def __init__(self, mode: str, job: Job, workers: int, show: Callable[[str], None]) -> None:
-        self._mode, self._job, self._workers, self._show = mode, job, workers, show
+        self._mode = mode
+        self._job = job
+        self._workers = workers
+        self._show = show
         self._checks = AUTO_CHECKS if mode == AUTO else CHECKS
         self._faults: list[Fault] = []
         self._error: Row | None = None
-        self._check, self._stopped_at = "", 0.0
+        self._check = ""
+        self._stopped_at = 0.0
 
     def inject_faults(self, plan: Plan) -> None:
         job = self._job
@@ -87,7 +91,8 @@ class _Trial:
         if self._error:
             return
         assert plan.timed_from is not None
-        job, preemption = self._job, self._faults[-1]
+        job = self._job
+        preemption = self._faults[-1]
         self._show(f"{self._mode}: resume")
         preemption.idle_s = time.monotonic() - self._stopped_at
         with self._training(plan):
@@ -101,7 +106,8 @@ class _Trial:
             job.wait_for_exit(0)
 
     def rows(self, reference: list[Commit]) -> list[Row]:
-        mode, commits = self._mode, self._job.commits
+        mode = self._mode
+        commits = self._job.commits
         rows = [Row(mode, check, "skipped", "not measured") for check in self._checks]
         if mode != AUTO:
             rows += [judge_cost(mode, phase, commits, reference) for phase in ("eager", "compiled")]

@@ -16,14 +16,17 @@ from procguard.snapshots.storage.local import LocalStorage
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.system.files import opened
 
-FILE_MIB, FILES_MAX, WRITE_S_MAX = 16, 16, 5.0
+FILE_MIB = 16
+FILES_MAX = 16
+WRITE_S_MAX = 5.0
 RETRY_S = 5.0
 CONTENDERS = 8
 
 
 def check_storage(directory: Location) -> list[Row]:
     location = directory / f"procguard-selftest-{uuid4().hex[:8]}"
-    storage, rows = storage_at(location, RETRY_S), []
+    storage = storage_at(location, RETRY_S)
+    rows = []
     ancestors = [location, *location.parents] if isinstance(location, Path) else []
     created = [each for each in ancestors if not os.path.lexists(each)]
     try:
@@ -42,7 +45,9 @@ def check_storage(directory: Location) -> list[Row]:
 
 
 def _transfer(storage: Storage) -> str:
-    content, files, began_at = os.urandom(FILE_MIB << 20), 0, time.monotonic()
+    content = os.urandom(FILE_MIB << 20)
+    files = 0
+    began_at = time.monotonic()
     while files < FILES_MAX and time.monotonic() - began_at < WRITE_S_MAX:
         storage.put(str(files), content)
         if isinstance(storage, LocalStorage):  # measure the storage, not the page cache
@@ -53,7 +58,8 @@ def _transfer(storage: Storage) -> str:
     written_at = time.monotonic()
     if any(storage.read(str(number), len(content)) != content for number in range(files)):
         raise OSError("a file was read back with different content")
-    write_s, read_s = written_at - began_at, time.monotonic() - written_at
+    write_s = written_at - began_at
+    read_s = time.monotonic() - written_at
     return f"write {files * FILE_MIB / write_s:.0f} MiB/s, read {files * FILE_MIB / read_s:.0f} MiB/s"
 
 

@@ -34,7 +34,8 @@ from procguard.selftest.records import (
 from procguard.selftest.workload import Workload
 from procguard.system.decoding import resolved
 
-WARMUP_STEPS, PHASE_STEPS = 5, 45
+WARMUP_STEPS = 5
+PHASE_STEPS = 45
 PAUSE_S = 0.25
 """Limits how many steps a survivor takes during a restart, because the reference must repeat them."""
 
@@ -43,7 +44,9 @@ class Phases:
     """Selects the eager or the compiled model for each step, and writes the journal."""
 
     def __init__(self, plan: Plan, workload: Workload, model: Any) -> None:
-        self._plan, self._workload, self._model = plan, workload, model
+        self._plan = plan
+        self._workload = workload
+        self._model = model
         self._compiled: Any = None
         self._timed_from = sys.maxsize // 2 if plan.timed_from is None else plan.timed_from
         self._began_at = 0.0
@@ -84,7 +87,8 @@ class Phases:
 def _train_world(plan: Plan, workload: Workload) -> None:
     dist.init_process_group("nccl" if len(plan.machine.gpus) > 1 else "gloo")
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
-    phases, optimizer = Phases(plan, workload, model), workload.optimizer
+    phases = Phases(plan, workload, model)
+    optimizer = workload.optimizer
     checkpointer = Checkpointer(model=model, optimizer=optimizer) if plan.mode == WORLD else None
     for step in range(checkpointer.step if checkpointer else 0, phases.steps):
         optimizer.zero_grad()
@@ -149,7 +153,8 @@ def main() -> None:
     if not Path(PLAN_FILE).exists():
         Path(MACHINE_FILE).write_bytes(msgspec.json.encode(_describe()))
         return
-    plan, device = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=resolved(Plan)), torch.device("cpu")
+    plan = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=resolved(Plan))
+    device = torch.device("cpu")
     if gpus := len(plan.machine.gpus):
         if gpus == 1:  # it was hidden from the launcher, which does not let replicas share a GPU
             os.environ["CUDA_VISIBLE_DEVICES"] = plan.visible_gpus

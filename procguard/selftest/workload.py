@@ -5,7 +5,10 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-VOCABULARY, LAYERS, HEADS, STEPS_PER_EPOCH = 256, 2, 4, 64
+VOCABULARY = 256
+LAYERS = 2
+HEADS = 4
+STEPS_PER_EPOCH = 64
 SIZES = {"cpu": (128, 16, 2), "cuda": (1024, 256, 16)}
 """The width, the sequence length and one worker's batch size."""
 
@@ -13,7 +16,8 @@ SIZES = {"cpu": (128, 16, 2), "cuda": (1024, 256, 16)}
 class Transformer(nn.Module):  # type: ignore[misc]
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.embedding, self.head = nn.Embedding(VOCABULARY, width), nn.Linear(width, VOCABULARY)
+        self.embedding = nn.Embedding(VOCABULARY, width)
+        self.head = nn.Linear(width, VOCABULARY)
         self.layers = nn.Sequential(
             *(
                 nn.TransformerEncoderLayer(width, HEADS, 4 * width, 0.0, "gelu", batch_first=True)
@@ -32,7 +36,8 @@ class Workload:
         self.global_batch_size = workers * self.batch_size
         torch.manual_seed(0)
         self.tokens = torch.randint(VOCABULARY, (STEPS_PER_EPOCH * self.global_batch_size, length))
-        self.device, self.model = device, Transformer(width).to(device)
+        self.device = device
+        self.model = Transformer(width).to(device)
         # With the default eps, AdamW turns the rounding errors of a zero gradient into full-size updates.
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, eps=1e-3)
         self._initial = self._project()

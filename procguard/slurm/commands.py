@@ -66,7 +66,8 @@ class Slurm:
         self._run(["scancel", *map(str, jobs)])
 
     def _parse_squeue_line(self, line: str) -> Job | None:
-        cells, at = [], 0
+        cells = []
+        at = 0
         for width in COLUMNS.values():
             cells.append(line[at : at + width].strip())
             at += width

@@ -198,12 +198,16 @@ class RunnerCore:
             if job is None or (replica.last_ended_job and job.id == replica.last_ended_job.id):
                 continue
             if job.has_ended:
-                replica.job, replica.last_ended_job, replica.submit_at = None, job, None
+                replica.job = None
+                replica.last_ended_job = job
+                replica.submit_at = None
                 ended.append((replica, job))
             else:
                 if replica.submit_at is not None:
                     yield Log(f"Replica {replica.index} is already running as job {job.id}")
-                replica.job, replica.submit_at, self._has_submitted = job, None, True
+                replica.job = job
+                replica.submit_at = None
+                self._has_submitted = True
         # Update all replicas first, because ``_on_job_ended`` needs to know which ones are still running.
         for replica, job in ended:
             yield from self._on_job_ended(replica, job, now, event.jitter)

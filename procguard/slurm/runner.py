@@ -38,9 +38,12 @@ class Runner:
         interval_s: float = 10.0,
         cancel_on_exit: bool = False,
     ) -> None:
-        self._slurm, self._core, self._command = Slurm(name), RunnerCore(options), command
+        self._slurm = Slurm(name)
+        self._core = RunnerCore(options)
+        self._command = command
         self._variables = {**variables, "NUM_REPLICA_GROUPS": str(options.replicas)}
-        self._interval_s, self._cancel_on_exit = interval_s, cancel_on_exit
+        self._interval_s = interval_s
+        self._cancel_on_exit = cancel_on_exit
         self._random = Random()
         self._signals: Queue[int] = Queue()
         self._status: int | None = None

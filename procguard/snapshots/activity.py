@@ -8,7 +8,8 @@ from collections.abc import Callable
 from procguard.snapshots.directory import CheckpointDirectory
 
 SAMPLE_FILES = 8
-PAUSE_S_MIN, PAUSE_S_MAX = 0.02, 1.0
+PAUSE_S_MIN = 0.02
+PAUSE_S_MAX = 1.0
 
 
 class WriterActivity:
@@ -21,7 +22,9 @@ class WriterActivity:
     def __init__(
         self, directory: CheckpointDirectory, timeout_s: float, is_relevant: Callable[[str], bool]
     ) -> None:
-        self._directory, self._timeout_s, self._is_relevant = directory, timeout_s, is_relevant
+        self._directory = directory
+        self._timeout_s = timeout_s
+        self._is_relevant = is_relevant
         self._began_at = self._changed_at = time.monotonic()
         self._seen: dict[str, str | None] | None = None
 
@@ -29,7 +32,8 @@ class WriterActivity:
         """Poll, and return whether no file has changed for ``timeout_s``. The first poll returns False."""
         idle_s = time.monotonic() - self._changed_at
         limit = SAMPLE_FILES if idle_s < self._timeout_s / 4 else None
-        before, found = self._seen, self._directory.staging_versions(self._is_relevant, limit)
+        before = self._seen
+        found = self._directory.staging_versions(self._is_relevant, limit)
         self._seen = found
         if (
             before is None

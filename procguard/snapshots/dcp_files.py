@@ -49,7 +49,8 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
         + pickle.BINPERSID
     )
     strides = tuple(prod(chunk.sizes[index + 1 :]) for index in range(len(chunk.sizes)))
-    hooks, dtype = _call("collections", "OrderedDict"), _global("torch", chunk.dtype)
+    hooks = _call("collections", "OrderedDict")
+    dtype = _global("torch", chunk.dtype)
     tensor = _call(
         "torch._utils", "_rebuild_tensor_v3", storage, 0, chunk.sizes, strides, False, hooks, dtype
     )
@@ -126,7 +127,8 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
             # DCP rejects different paths that flatten to the same key.
             paths[key] = path if key == _joined(path) else (key,)
             if isinstance(value, TensorNode) and value.key == key:
-                nodes[key], boxes[key, value.group] = value, {}
+                nodes[key] = value
+                boxes[key, value.group] = {}
             elif isinstance(value, TensorNode):
                 aliases[key] = value
             else:
@@ -137,7 +139,8 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
         first_chunks.add(part)
         items = []
         for chunk in part.chunks:
-            held, offsets = boxes.get((chunk.key, chunk.group)), _size(chunk.offsets)
+            held = boxes.get((chunk.key, chunk.group))
+            offsets = _size(chunk.offsets)
             if held is not None and offsets not in held:
                 held[offsets] = _box(chunk.offsets, chunk.sizes)
                 items.append(
@@ -147,7 +150,8 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
     records = first_chunks.find({(each.key, each.group) for each in aliases.values()})
     for key, alias in aliases.items():
         origin = (0,) * len(alias.shape)
-        nodes[key], boxes[key, alias.group] = alias, {_size(origin): _box(origin, tuple(alias.shape))}
+        nodes[key] = alias
+        boxes[key, alias.group] = {_size(origin): _box(origin, tuple(alias.shape))}
         yield METADATA, _storage_item(key, _size(origin), *records[alias.key, alias.group])
     yield METADATA, pickle.DICT + _emit("state_dict_metadata") + pickle.MARK
     non_tensor = _object("metadata", "BytesStorageMetadata", {})

@@ -48,7 +48,8 @@ MANIFEST_BYTES_MAX = 16 << 20
 DCP_FILE_BYTES_MAX = 16 << 30
 """Far above the 1 GB that the metadata of a 70B model has with 1,024 ranks."""
 DCP_CHECKSUMS = "dcp-checksums.json"
-INLINE_ENTRIES_MAX, INLINE_VALUES_MAX = 250_000, 50_000
+INLINE_ENTRIES_MAX = 250_000
+INLINE_VALUES_MAX = 50_000
 """DCP's metadata delays a commit by a few seconds for this many entries of all ranks, or plain values of one.
 
 A larger checkpoint is published without it.
@@ -117,7 +118,9 @@ class CheckpointDirectory:
     """
 
     def __init__(self, path: Location, job: Job | None = None) -> None:
-        self.path, self.job, self.storage = path, job, storage_at(path)
+        self.path = path
+        self.job = job
+        self.storage = storage_at(path)
         self._milestones: dict[int, retention.Merits] = {}
         self._reported_step = -1
         self._layout: RenameLayout | CommitLayout
@@ -222,7 +225,8 @@ class CheckpointDirectory:
         """
         if not self.lacks_dcp_files(step):
             return
-        parts, done = self.parts(step), 0
+        parts = self.parts(step)
+        done = 0
 
         def counted() -> Iterator[Part]:
             nonlocal done
@@ -320,7 +324,8 @@ class CheckpointDirectory:
                 return read(chunk)
             return retention.scan(read(chunk), chunk.dtype, partial(non_finite.add, chunk.key))
 
-        chunks, stored = [], self._stage_shared(part, scanned, non_finite)
+        chunks = []
+        stored = self._stage_shared(part, scanned, non_finite)
         size = sum(chunk.length + _ARCHIVE_BYTES for chunk in part.chunks if not chunk.is_spare)
         with new_file(dcp_files.data_file(part.rank), size) as file:
             for chunk in part.chunks:
@@ -346,7 +351,8 @@ class CheckpointDirectory:
         """Put frozen parameters into files of their own, unless the storage has no hard links."""
         if not isinstance(self.storage, LocalStorage):
             return {}
-        root, new_file = self.storage.path, partial(self._layout.new_file, part.step, part.snapshot)
+        root = self.storage.path
+        new_file = partial(self._layout.new_file, part.step, part.snapshot)
         files = SharedFiles(part, read, root / self._layout.staged(part.step, part.snapshot), new_file)
         files.stage(partial(self._previous, root, part.rank))
         non_finite.update(files.non_finite)
@@ -410,7 +416,8 @@ class CheckpointDirectory:
             progress()
             return _decoded(self._index(staged, rank))
 
-        found, non_finite = {}, set[str]()
+        found = {}
+        non_finite = set[str]()
         sizes = {each.name: each.size for each in self.storage.entries(staged, "procguard-")}
 
         def tail_of(rank: int) -> bytes:
@@ -580,7 +587,8 @@ def _decoded(index: bytes) -> Part:
 
 
 def _pieces(read: ReadInto) -> Iterator[bytes]:
-    buffer, offset = memoryview(bytearray(_PIECE_BYTES)), 0
+    buffer = memoryview(bytearray(_PIECE_BYTES))
+    offset = 0
     while count := read(buffer, offset):
         yield bytes(buffer[:count])
         offset += count

@@ -70,7 +70,8 @@ class ModelExport:
     """
 
     def __init__(self, checkpoint: StoredCheckpoint, rank: int | None = None) -> None:
-        self._checkpoint, chunks = checkpoint, chunks_by_tensor(checkpoint.parts)
+        self._checkpoint = checkpoint
+        chunks = chunks_by_tensor(checkpoint.parts)
         self.tensors: dict[str, _Tensor] = {}
         self.skipped: set[str] = set()
         if not (parts := [each for each in checkpoint.parts if rank in (None, each.rank)]):
@@ -116,7 +117,8 @@ class ModelExport:
             )
 
     def _bytes_of(self, tensor: _Tensor) -> Iterator[memoryview]:
-        shape, chunks = tensor.node.shape, sorted(tensor.chunks, key=lambda each: each[1].offsets)
+        shape = tensor.node.shape
+        chunks = sorted(tensor.chunks, key=lambda each: each[1].offsets)
         if all(list(chunk.sizes[1:]) == shape[1:] for _, chunk in chunks):
             for rank, chunk in chunks:
                 yield from self._checkpoint.read(rank, chunk)

@@ -19,8 +19,12 @@ LOW_PRECISION_TOLERANCE = 0.6
 SCALED_SHARE = 0.95
 RANKS_LISTED = 8
 
-DATA, RNG, RATES = "data", "RNG state", "learning rates"
-WEIGHTS, GRADIENTS, UPDATE = "weights", "gradients", "update"
+DATA = "data"
+RNG = "RNG state"
+RATES = "learning rates"
+WEIGHTS = "weights"
+GRADIENTS = "gradients"
+UPDATE = "update"
 _DIFFERENCES = {
     DATA: (
         "got other data",

@@ -37,7 +37,8 @@ class Handover:
     """This node's marker in one checkpoint directory. Failures are left for the write itself to report."""
 
     def __init__(self, directory: CheckpointDirectory) -> None:
-        self._storage, self._name = directory.storage, f"{STAGING}/handover-{uuid4().hex}.json"
+        self._storage = directory.storage
+        self._name = f"{STAGING}/handover-{uuid4().hex}.json"
         self._marker: Marker | None = None
         self._written_at = 0.0
 
@@ -55,14 +56,16 @@ class Handover:
                 self._storage.delete(self._name)
 
     def _write(self, marker: Marker) -> None:
-        self._marker, self._written_at = marker, time.monotonic()
+        self._marker = marker
+        self._written_at = time.monotonic()
         with suppress(OSError):
             self._storage.put(self._name, msgspec.json.encode(marker))
 
 
 def markers(directory: CheckpointDirectory) -> dict[str, Marker]:
     """Return the current markers, and delete those of nodes that were lost long ago."""
-    found, storage = {}, directory.storage
+    found = {}
+    storage = directory.storage
     for entry in storage.entries(STAGING, "handover-"):
         if entry.name.endswith(".json"):
             path = f"{STAGING}/{entry.name}"
@@ -80,13 +83,15 @@ def await_handovers(
     directory: CheckpointDirectory, is_needed: Callable[[Marker], bool], is_done: Callable[[], bool]
 ) -> bool:
     """Wait until ``is_done``, or until the needed markers are gone. Returns False if their writes stall."""
-    seen, changed_at = None, time.monotonic()
+    seen = None
+    changed_at = time.monotonic()
     while needed := {path: each for path, each in markers(directory).items() if is_needed(each)}:
         if is_done():
             break
         files = directory.staging_versions(lambda name: any(each.session in name for each in needed.values()))
         if (needed, files) != seen:
-            seen, changed_at = (needed, files), time.monotonic()
+            seen = (needed, files)
+            changed_at = time.monotonic()
         elif time.monotonic() - changed_at > STALL_S:
             for path in needed:  # so that no later resume waits for them again
                 directory.storage.delete(path)

@@ -90,7 +90,9 @@ class StoredCheckpoint:
     """A checkpoint that is open for reading until ``close``. Raises ``Damaged`` and ``OSError``."""
 
     def __init__(self, directory: CheckpointDirectory, step: int) -> None:
-        self._directory, self.step, self._place = directory, step, directory.place_of(step)
+        self._directory = directory
+        self.step = step
+        self._place = directory.place_of(step)
         self.parts = directory.read(step)[0]
         self._files: dict[str, ReadInto] = {}
         self._stack = ExitStack()
@@ -98,12 +100,15 @@ class StoredCheckpoint:
 
     def read(self, rank: int, chunk: Chunk) -> Iterator[memoryview]:
         """Yield a chunk's bytes, each piece valid until the next, and then verify their checksum."""
-        name, done, crc32 = dcp_files.data_file(rank, chunk.file), 0, 0
+        name = dcp_files.data_file(rank, chunk.file)
+        done = 0
+        crc32 = 0
         read_into = self._open(name)
         while done < chunk.length:
             if not (count := read_into(self._buffer[: chunk.length - done], chunk.start + done)):
                 raise Damaged(f"{name} is truncated")
-            done, crc32 = done + count, zlib.crc32(self._buffer[:count], crc32)
+            done = done + count
+            crc32 = zlib.crc32(self._buffer[:count], crc32)
             yield self._buffer[:count]
         if crc32 != chunk.crc32:
             raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
@@ -124,7 +129,8 @@ class StoredCheckpoint:
                 raise Damaged(f"{name} is {'truncated' if name in sizes else 'missing'}")
         if not is_deferred:
             self._directory.verify_dcp_files(self._place)
-        done, total = 0, sum(each.length for each in chunks.values())
+        done = 0
+        total = sum(each.length for each in chunks.values())
         for position in sorted(chunks):
             for piece in self.read(position[0], chunks[position]):
                 on_progress(done := done + len(piece), total)

@@ -11,4 +11,5 @@ reexport(__name__, tuple(f"snapshots.server.{each}" for each in ("writer", "clie
 SnapshotKeeper = core.SnapshotServer
 KeeperLink = client.SnapshotClient
 announce_directory = client.announce_directory
-SOCKET_ENV_VAR, READY_SUFFIX = messages.SOCKET_ENV_VAR, messages.READY_SUFFIX
+SOCKET_ENV_VAR = messages.SOCKET_ENV_VAR
+READY_SUFFIX = messages.READY_SUFFIX

@@ -35,7 +35,8 @@ MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 STAGED = re.compile(r"(\d+)-(.*)")
 ABANDONED_AFTER_S = 3600.0
-SYNC_BYTES_MIN, SYNC_BYTES = 8 << 20, 256 << 20
+SYNC_BYTES_MIN = 8 << 20
+SYNC_BYTES = 256 << 20
 SYNC_S = 0.5
 """How long one ``fsync`` should take, so that a slow disk makes steady progress instead of looking hung."""
 MARKER_S = 0.5
@@ -63,9 +64,12 @@ class RenameLayout:
     published = re.compile(r"step-(\d{9,})\.dcp")
 
     def __init__(self, storage: LocalStorage) -> None:
-        self._storage, self._path, self._staging = storage, storage.path, storage.path / STAGING
+        self._storage = storage
+        self._path = storage.path
+        self._staging = storage.path / STAGING
         self._host = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"
-        self._writer, self._progress_at = uuid4().hex[:8], time.monotonic()
+        self._writer = uuid4().hex[:8]
+        self._progress_at = time.monotonic()
 
     def entry_of(self, step: int) -> str:
         """Return the name whose existence means that the step is published."""
@@ -157,7 +161,9 @@ class RenameLayout:
 
     def remove_staged(self, is_unwanted: IsUnwanted) -> None:
         for match in filter(None, map(STAGED.fullmatch, self._storage.names(STAGING))):
-            path, step, name = self._staging / match[0], int(match[1]), match[2]
+            path = self._staging / match[0]
+            step = int(match[1])
+            name = match[2]
             with suppress(OSError):
                 # Each rank's write in progress has a file here, so ask for an age only if it matters.
                 is_old = (
@@ -194,7 +200,8 @@ class CommitLayout:
 
     def __init__(self, storage: BucketStorage) -> None:
         self._storage = storage
-        self._writer, self._progress_at = uuid4().hex[:8], 0.0
+        self._writer = uuid4().hex[:8]
+        self._progress_at = 0.0
 
     def entry_of(self, step: int) -> str:
         return f"{step_name(step)}.json"
@@ -272,7 +279,8 @@ class CommitLayout:
                 by_snapshot.setdefault((int(match[1]), match[2].rpartition(".")[0]), []).append(entry)
         names = self._storage.names() if by_snapshot else []
         for (step, snapshot), markers in by_snapshot.items():
-            place, entry_name = self.staged(step, snapshot), self.entry_of(step)
+            place = self.staged(step, snapshot)
+            entry_name = self.entry_of(step)
             is_expired = any(each.name.endswith(".expired") for each in markers)
             is_old = now - max(each.modified for each in markers) > ABANDONED_AFTER_S
             if not (is_expired or entry_name in names or is_unwanted(step, snapshot, is_old)):
@@ -294,7 +302,8 @@ class CommitLayout:
 class SyncedFile(io.BufferedWriter):
     def __init__(self, path: Path) -> None:
         super().__init__(io.FileIO(path, "x"))
-        self._dirty, self._dirty_max = 0, SYNC_BYTES_MIN
+        self._dirty = 0
+        self._dirty_max = SYNC_BYTES_MIN
 
     def write(self, data: Any) -> int:
         count = super().write(data)

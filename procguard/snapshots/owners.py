@@ -31,7 +31,8 @@ from procguard.system.files import opened
 
 OWNERS = ".procguard-owners"
 OWNER_BYTES_MAX = 1 << 20
-RENEW_S, LAPSED_S = 3.0, 15.0
+RENEW_S = 3.0
+LAPSED_S = 15.0
 """How often an owner in a bucket rewrites its file, and after how long an unchanged file is stale."""
 CLOSE_TIMEOUT_S = 5.0
 
@@ -118,7 +119,8 @@ class BucketOwnership:
     """Renews an owner file until ``close``. Raises ``UsageError`` if another job uses the directory."""
 
     def __init__(self, directory: BucketUrl, job: Job, replica: str = "", session: str = "") -> None:
-        self._storage, self._name = storage_at(directory, LAPSED_S), f"{OWNERS}/{uuid4().hex}.json"
+        self._storage = storage_at(directory, LAPSED_S)
+        self._name = f"{OWNERS}/{uuid4().hex}.json"
         self._owner = _Owner(job, socket.gethostname(), os.getpid(), replica, session, _pid_namespace())
         self._closed = threading.Event()
         self._storage.put(self._name, msgspec.json.encode(self._owner))
@@ -159,7 +161,9 @@ def running_sessions(directory: Path) -> set[str]:
 
 def _check_bucket(directory: BucketUrl, job: Job) -> list[str]:
     """Watch the files of other jobs until one is renewed or all have lapsed."""
-    storage, stale, watched = storage_at(directory), [], {}
+    storage = storage_at(directory)
+    stale = []
+    watched = {}
     entries = storage.entries(OWNERS)
     now = max((each.modified for each in entries), default=0.0)  # on the server's clock
 

@@ -69,5 +69,6 @@ def _is_finite(data: bytes, size: int, bits: int) -> bool:
     high = data[size - 1 :: size]
     if not any(byte in high for byte in range(high_mask, 256) if byte & high_mask == high_mask):
         return True
-    high, low = high.translate(_HAS_BITS[high_mask]), data[size - 2 :: size].translate(_HAS_BITS[low_mask])
+    high = high.translate(_HAS_BITS[high_mask])
+    low = data[size - 2 :: size].translate(_HAS_BITS[low_mask])
     return not int.from_bytes(high, "little") & int.from_bytes(low, "little")

@@ -92,18 +92,22 @@ class Schedule:
         mirrored: int | None = None,
         overhead: float = OVERHEAD,
     ) -> None:
-        self.buffers, self._overhead = buffers, overhead
-        self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
+        self.buffers = buffers
+        self._overhead = overhead
+        self._snapshot_every = snapshot_every
+        self._checkpoint_every = checkpoint_every
         self._unallocated = set(buffers)
         self._buffer_being_saved: int | None = None
-        self._spare, self._has_mirrors = spare, False
+        self._spare = spare
+        self._has_mirrors = False
         self._mirrored = mirrored
         self._being_mirrored: int | None = None
         if mirrored is not None:
             self._start_mirrors()
         self._last = Plan()
         self._costs: deque[float] = deque(maxlen=COST_WINDOW_SIZE)
-        self._pace, self._copy_s = Pace(overhead), 0.0
+        self._pace = Pace(overhead)
+        self._copy_s = 0.0
         self._voted_at = self._copied_at = saved_at
         self._due_at = saved_at + self._interval_s
 
@@ -153,7 +157,8 @@ class Schedule:
 
     def decide(self, agreed: Vote) -> Plan:
         """Return the plan, given the all-reduced vote."""
-        last, buffer_to_release = self._last, None
+        last = self._last
+        buffer_to_release = None
         drop_mirrors = self._update_mirrors(agreed)
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
@@ -214,4 +219,5 @@ class Schedule:
         if self._spare is not None:
             self.buffers.insert(0, self._spare)
             self._unallocated.add(self._spare)
-            self._spare, self._has_mirrors = None, True
+            self._spare = None
+            self._has_mirrors = True

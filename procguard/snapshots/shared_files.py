@@ -54,7 +54,10 @@ class SharedFiles:
         staged: Path,
         new_file: Callable[[str], AbstractContextManager[BinaryIO]],
     ) -> None:
-        self._rank, self._read, self._staged, self._new_file = part.rank, read, staged, new_file
+        self._rank = part.rank
+        self._read = read
+        self._staged = staged
+        self._new_file = new_file
         self._pending = _distinct(each for each in part.chunks if each.is_frozen and not each.is_spare)
         self.stored: dict[tuple[int, int], Chunk] = {}
         self.non_finite: set[str] = set()
@@ -121,7 +124,9 @@ class _Comparison:
     """A file that compares what is written to it with an existing file."""
 
     def __init__(self, descriptor: int, position: int) -> None:
-        self._descriptor, self._position, self.is_equal = descriptor, position, True
+        self._descriptor = descriptor
+        self._position = position
+        self.is_equal = True
 
     def tell(self) -> int:
         return self._position

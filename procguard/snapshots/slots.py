@@ -40,10 +40,12 @@ Without replicas, the launcher overwrites the count with the decision of the rec
 """
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
-_STEP, _STEP_WITHIN_BYTES = re.compile(rb',"step":([0-9]{1,18}),'), 512
+_STEP = re.compile(rb',"step":([0-9]{1,18}),')
+_STEP_WITHIN_BYTES = 512
 """An encoded ``Index`` begins with its snapshot's name and step."""
 _RESUMES = struct.Struct("<Q")
-_FINGERPRINT_START, _LENGTH_BYTES = _HEADER.size + _RESUMES.size, 2
+_FINGERPRINT_START = _HEADER.size + _RESUMES.size
+_LENGTH_BYTES = 2
 FINGERPRINT_BYTES_MAX = DATA_START - _FINGERPRINT_START - _LENGTH_BYTES
 
 
@@ -245,7 +247,8 @@ class Snapshot(NamedTuple):
         """Write a full checkpoint from this node alone. Returns False if other nodes' shards are needed."""
         if not self.is_whole:
             return False
-        name, done = f"{self.name}-from-{min(self.by_rank)}", False
+        name = f"{self.name}-from-{min(self.by_rank)}"
+        done = False
         for each in self.by_rank.values():
             chunks = tuple(replace(chunk, is_spare=False) for chunk in each.metadata.part.chunks)
             part = replace(each.metadata.part, snapshot=name, chunks=chunks)

@@ -70,11 +70,16 @@ class Write:
         keep: int,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        self._on_progress, self._reported_at, self.recurring_s = on_progress, -inf, 0.0
-        self._directory, self.step, self._keep = directory, step, keep
+        self._on_progress = on_progress
+        self._reported_at = -inf
+        self.recurring_s = 0.0
+        self._directory = directory
+        self.step = step
+        self._keep = keep
         self.is_published = False
         self.error: str | None = None
-        self._done, self._canceled = threading.Event(), threading.Event()
+        self._done = threading.Event()
+        self._canceled = threading.Event()
         self._progress_at = time.monotonic()
 
     def start(self, work: Callable[[Write], None]) -> None:
@@ -107,7 +112,8 @@ class Write:
     def write(self, part: Part, read: ReadChunk) -> None:
         """Stage a part, and publish the checkpoint if all other parts are already staged."""
         linked = part.content_ids if isinstance(self._directory.path, Path) else {}
-        began, frozen_s = time.monotonic(), 0.0
+        began = time.monotonic()
+        frozen_s = 0.0
 
         def pieces(chunk: Chunk) -> Iterator[bytes | memoryview]:
             nonlocal frozen_s
@@ -173,7 +179,8 @@ class DiskStatus:
     """
 
     def __init__(self, directory: CheckpointDirectory, stall_s: float) -> None:
-        self._directory, self._stall_s = directory, stall_s
+        self._directory = directory
+        self._stall_s = stall_s
         self.newest: tuple[int, float] | None = None
         self.error: str | None = None
 

@@ -21,7 +21,9 @@ def after_import(name: str, patch: Callable[[Any], None]) -> None:
 
 class _Finder:
     def __init__(self, name: str, patch: Callable[[Any], None]) -> None:
-        self._name, self._patch, self._is_searching = name, patch, False
+        self._name = name
+        self._patch = patch
+        self._is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
         if name != self._name or self._is_searching:

@@ -110,9 +110,11 @@ class SuspensionDetector:
     """Detects that a polling loop was suspended, as by SIGSTOP, so that it can extend its timeout."""
 
     def __init__(self, now: float, threshold_s: float = 5.0) -> None:
-        self._last_iteration_at, self.threshold_s = now, threshold_s
+        self._last_iteration_at = now
+        self.threshold_s = threshold_s
 
     def tick(self, now: float) -> float:
         """Call once per iteration. Returns the time since the last call if above ``threshold_s``, else 0."""
-        gap_s, self._last_iteration_at = now - self._last_iteration_at, now
+        gap_s = now - self._last_iteration_at
+        self._last_iteration_at = now
         return gap_s if gap_s > self.threshold_s else 0.0

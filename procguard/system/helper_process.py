@@ -22,7 +22,8 @@ _log = logging.getLogger(__name__)
 STOP_TIMEOUT_S = 3.0
 RESTART_INTERVAL_S = 2.0
 """The minimum time between two restarts."""
-_PR_SET_PDEATHSIG, _PR_GET_PDEATHSIG = 1, 2
+_PR_SET_PDEATHSIG = 1
+_PR_GET_PDEATHSIG = 2
 _EXEC_WITH_PDEATHSIG = f"""\
 import ctypes, os, sys
 ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, {signal.SIGKILL:d}, 0, 0, 0)
@@ -53,7 +54,8 @@ class HelperProcess:
 
     def __init__(self, module: str, *arguments: str, **options: Any) -> None:
         wrapper = [sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, str(os.getpid())]
-        self._command, self._options = [*wrapper, sys.executable, "-m", module, *arguments], options
+        self._command = [*wrapper, sys.executable, "-m", module, *arguments]
+        self._options = options
         self._closed = threading.Event()
         # PR_SET_PDEATHSIG fires when the parent *thread* exits, so spawn from a dedicated, long-lived thread.
         self._thread = JobThread("procguard-helper")
@@ -105,7 +107,9 @@ class HelperProcess:
 
 def linger_after_parent_exit(seconds: float) -> None:
     """Delay killing this helper until ``seconds`` after its parent exits. Does nothing outside a helper."""
-    prctl, current, parent = ctypes.CDLL(None).prctl, ctypes.c_int(), os.getppid()
+    prctl = ctypes.CDLL(None).prctl
+    current = ctypes.c_int()
+    parent = os.getppid()
     prctl(_PR_GET_PDEATHSIG, ctypes.byref(current), 0, 0, 0)
     if current.value == signal.SIGKILL and parent:
         # Use SIGCONT as the parent-death signal, because it also wakes a suspended helper. The signal handler

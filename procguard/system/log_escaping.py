@@ -22,7 +22,8 @@ def escape_log_messages(*prefixes: str) -> None:
         if record.name and record.name.startswith(prefixes):
             with suppress(Exception):  # if formatting fails, the log handler reports the error later
                 if not (message := record.getMessage()).isprintable():
-                    record.msg, record.args = printable(message), ()
+                    record.msg = printable(message)
+                    record.args = ()
         return record
 
     logging.setLogRecordFactory(make_escaped_record)

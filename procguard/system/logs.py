@@ -123,7 +123,8 @@ class LineWriter(logging.Handler):
 
     def __init__(self, fd: int, path: str | None = None, *, shared_after: int | None = None) -> None:
         super().__init__()
-        self._fd, self._shared_after = fd, shared_after
+        self._fd = fd
+        self._shared_after = shared_after
         self._path = Path(path).absolute() if path and not is_stream(path) else None
         self._reopened = contextlib.ExitStack()
         self._lines: Queue[bytes | None] = Queue(LINES_WAITING_MAX)

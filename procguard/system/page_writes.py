@@ -27,13 +27,23 @@ Span = tuple[int, int]
 
 _USERFAULTFD = {"x86_64": 323, "aarch64": 282}
 _USER_MODE_ONLY = 1  # needs no privilege
-_API, _WP_UNPOPULATED, _WP_ASYNC = 0xAA, 1 << 13, 1 << 15
-_UFFDIO_API, _UFFDIO_REGISTER, _UFFDIO_WRITEPROTECT = 0xC018AA3F, 0xC020AA00, 0xC018AA06
-_REGISTER_MODE_WP, _WRITEPROTECT_MODE_WP = 2, 1
+_API = 0xAA
+_WP_UNPOPULATED = 1 << 13
+_WP_ASYNC = 1 << 15
+_UFFDIO_API = 0xC018AA3F
+_UFFDIO_REGISTER = 0xC020AA00
+_UFFDIO_WRITEPROTECT = 0xC018AA06
+_REGISTER_MODE_WP = 2
+_WRITEPROTECT_MODE_WP = 1
 _PAGEMAP_SCAN = 0xC0606610
-_TRACKED, _WRITTEN, _FILE, _PRESENT, _SWAPPED = 1, 2, 4, 8, 16
+_TRACKED = 1
+_WRITTEN = 2
+_FILE = 4
+_PRESENT = 8
+_SWAPPED = 16
 _SCAN = struct.Struct("12Q")
-_REGION_FIELDS, _REGIONS_PER_SCAN = 3, 512
+_REGION_FIELDS = 3
+_REGIONS_PER_SCAN = 512
 
 _exclusive = threading.Lock()
 
@@ -77,7 +87,8 @@ class PageWrites:
         """
         if not self._close.alive:
             return False
-        start, length = span[0], span[1] - span[0]
+        start = span[0]
+        length = span[1] - span[0]
         try:
             if self._scan(span, without=_FILE, any_of=_PRESENT) != [span]:
                 return False
@@ -100,7 +111,8 @@ class PageWrites:
             clean = self._scan(whole, required=_TRACKED, without=_WRITTEN, any_of=_PRESENT | _SWAPPED)
         except OSError:
             clean = []
-        starts, ends = [start for start, _ in clean], [0, *(end for _, end in clean)]
+        starts = [start for start, _ in clean]
+        ends = [0, *(end for _, end in clean)]
         return [end <= ends[bisect_right(starts, start)] for start, end in spans]
 
     def close(self) -> None:

@@ -109,7 +109,8 @@ class Poller:
     def _reset(self) -> None:
         for process in self._by_inode.values():
             os.close(process.write_fd)
-        self._lock, self._by_inode = threading.Lock(), {}
+        self._lock = threading.Lock()
+        self._by_inode = {}
 
 
 poller = Poller()

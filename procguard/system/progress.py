@@ -14,12 +14,15 @@ from statistics import median
 
 WARMUP_STEPS = 3
 """This many steps after each (re)start are allowed to be slow, for example while caches fill."""
-STEP_FACTOR, GAP_FACTOR = 10.0, 2.0
+STEP_FACTOR = 10.0
+GAP_FACTOR = 2.0
 """Safety factors for the hang timeout. See ``StepTimeEstimator.timeout_s``."""
-LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
+LONG_GAP_S = 5.0
+LONG_GAPS_MAX = 32
 PERIODS_MISSED_MAX = 3
 """A periodic pause, such as an evaluation, is forgotten after it fails to occur this many times."""
-SAMPLE_S, SAMPLES_MAX = 1.0, 31
+SAMPLE_S = 1.0
+SAMPLES_MAX = 31
 
 
 class Signal(Enum):
@@ -112,7 +115,8 @@ class StepTimeEstimator:
         self.steps = 0
         self.observed_s = self.longest_s = 0.0
         self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
-        self._sample_s, self._sample_steps = 0.0, 0
+        self._sample_s = 0.0
+        self._sample_steps = 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
         """``(end, duration)`` pairs, where ``end`` is the value of ``observed_s`` when the gap ended."""
         self._longest_recurring_gap_s = 0.0
@@ -137,7 +141,8 @@ class StepTimeEstimator:
         # Average over at least SAMPLE_S seconds, because timestamps are too coarse to time one short step.
         if self._sample_s >= SAMPLE_S and steps:
             self._add_sample(self._sample_s / self._sample_steps)
-            self._sample_s, self._sample_steps = 0.0, 0
+            self._sample_s = 0.0
+            self._sample_steps = 0
 
     def _add_sample(self, step_s: float) -> None:
         self._step_times.append(step_s)

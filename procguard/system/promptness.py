@@ -16,7 +16,8 @@ SLICE_NS = 500_000
 In benchmarks of 0.1, 0.5, 1 and 2 ms slices, 0.5 ms delivered failure notifications fastest.
 """
 
-_MCL_CURRENT, _MCL_ONFAULT = 1, 4
+_MCL_CURRENT = 1
+_MCL_ONFAULT = 4
 _SCHED_SETATTR_NUMBERS = {"x86_64": 314, "aarch64": 274}
 _SCHED_ATTR = struct.Struct("=IIQiIQQQ")
 """``struct sched_attr``: size, policy, flags, nice, priority, runtime, deadline, period."""

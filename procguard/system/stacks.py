@@ -20,7 +20,8 @@ HOOK_SIGNAL = int(signal.SIGRTMIN) + 10
 
 This is a separate signal because ``faulthandler`` supports only one output file per signal.
 """
-OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
+OUTER_FRAMES_MAX = 30
+INNER_FRAMES_MAX = 30
 _FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
 _THREAD = re.compile(r"^(?:(?:Current thread|Thread) (0x[0-9a-f]+)|Stack \(most recent).*$", re.MULTILINE)
 _ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")

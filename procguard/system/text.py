@@ -37,7 +37,9 @@ def format_duration(seconds: float) -> str:
         return f"{seconds * 1000:.0f} ms"
     if seconds < 60:
         return f"{seconds:.1f} s"
-    minutes, hours, days = int(seconds) // 60, int(seconds) // 3600, int(seconds) // 86400
+    minutes = int(seconds) // 60
+    hours = int(seconds) // 3600
+    days = int(seconds) // 86400
     if not hours:
         return f"{minutes} min {int(seconds) % 60} s"
     return f"{days} d {hours % 24} h" if days else f"{hours} h {minutes % 60} min"

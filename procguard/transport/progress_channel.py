@@ -20,8 +20,10 @@ class ProgressChannel:
     """
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
-        self._path, self._pipe = environ.get(VARIABLE, ""), environ.get(PIPE_VARIABLE, "")
-        self.has_supervisor, self.has_agent = bool(self._path or self._pipe), bool(self._pipe)
+        self._path = environ.get(VARIABLE, "")
+        self._pipe = environ.get(PIPE_VARIABLE, "")
+        self.has_supervisor = bool(self._path or self._pipe)
+        self.has_agent = bool(self._pipe)
 
     def send(self, report: Report) -> bool:
         """Send a report. Returns False on an I/O error."""

@@ -70,7 +70,8 @@ def as_api_error(error: Exception, status: int | None = None) -> ApiError:
 def validation_error(errors: Sequence[Any]) -> ApiError:
     """Convert pydantic's validation errors to a 422 error."""
     if errors[0]["type"] == "json_invalid":
-        place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
+        place = errors[0]["loc"][-1]
+        why = errors[0].get("ctx", {}).get("error", "")
         return invalid_json_error(f"{why}, character {place}")
     found = [
         f"{'.'.join(map(str, error['loc']))}: {error['msg']}"

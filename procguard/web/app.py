@@ -124,7 +124,8 @@ async def _handle_validation_error(request: Request, error: Exception) -> Respon
 
 async def _handle_http_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
-    path, method = request.url.path[:200], request.method
+    path = request.url.path[:200]
+    method = request.method
     if error.status_code == 405:
         allowed = (error.headers or {}).get("Allow", "")
         remedy = f"use {allowed}" if allowed else "see /docs"

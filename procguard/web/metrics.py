@@ -73,7 +73,8 @@ def _from_fields(
 def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
     if snapshot is None:
         return
-    guard, workers = snapshot.guard, snapshot.workers
+    guard = snapshot.guard
+    workers = snapshot.workers
     yield _single("guard_start_time_seconds", "Guard start time in Unix seconds.", guard.started_at)
     state = _gauge("guard_state", "1 for the current state of the guard.", "state")
     for one in GuardState:

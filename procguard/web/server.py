@@ -185,7 +185,8 @@ class WebServer:
         await self._server.serve(sockets=[listener])
 
     def _listener(self) -> BoundedListener:
-        given, config = self._given_listener, self._config
+        given = self._given_listener
+        config = self._config
         if given is None:
             given = listening_socket(
                 config.host, config.port, BACKLOG, host_key="web.host", port_key="web.port"

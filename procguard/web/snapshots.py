@@ -27,7 +27,8 @@ class Cached(Generic[T]):
 
     async def get(self) -> T:
         """Return the cached value, fetching it if it has expired. Concurrent callers share one fetch."""
-        answer, now = self._future, time.monotonic()
+        answer = self._future
+        now = time.monotonic()
         if answer is None or (answer.done() and now - self._fetched_at > self._age_s_max):
             answer = self._future = asyncio.ensure_future(self._fetch())
             self._fetched_at = now

@@ -12,7 +12,8 @@ from msgspec import Meta
 
 from procguard.wire.messages import Fraction, Name, Seconds, Text, UInt63, optional_fields
 
-ALERTS_MAX, KEYS_MAX = 32, 128
+ALERTS_MAX = 32
+KEYS_MAX = 128
 END = "end"
 """The key of the alert for the end of a launch."""
 UNREPORTED_S = 15.0

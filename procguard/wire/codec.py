@@ -203,7 +203,8 @@ def _strip_unknown_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
 def _known_fields(value: Any, hint: Any) -> Any:
     if not isinstance(value, list):
         return value
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin is Annotated:
         return _known_fields(value, arguments[0])
     if origin in (Union, UnionType):  # every union in a message has the form ``X | None``

@@ -72,9 +72,11 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     if match is None:
         return data, None
     sums = tuple([int(each, 16) for each in match[2].split()])
-    healed_at, weighted = None if match[3] is None else int(match[3]), None
+    healed_at = None if match[3] is None else int(match[3])
+    weighted = None
     if (found := _WEIGHTED_SUM.search(text)) and found[1]:
-        text, weighted = text[: found.start(1)] + text[found.end(1) :], int(found[1], 16)
+        text = text[: found.start(1)] + text[found.end(1) :]
+        weighted = int(found[1], 16)
     return text, StateChecksum(match[1] == b"heal", sums, healed_at, weighted)
 
 

@@ -10,7 +10,8 @@ import msgspec
 
 from procguard.system.progress import Signal
 
-VARIABLE, PIPE_VARIABLE = "PROCGUARD_PROGRESS", "PROCGUARD_STEPS"
+VARIABLE = "PROCGUARD_PROGRESS"
+PIPE_VARIABLE = "PROCGUARD_STEPS"
 """Environment variables with the paths of the supervisor's socket and pipe. A guard has no pipe."""
 PREFIX = "X_PROCGUARD_PROGRESS="
 

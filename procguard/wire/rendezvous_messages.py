@@ -97,7 +97,8 @@ class RoundId(NamedTuple):
     number: UInt63
 
 
-COLD_RETRY, DRAIN = "cold retry", "drain"
+COLD_RETRY = "cold retry"
+DRAIN = "drain"
 """The *purposes* of a restart that is not a failure. As strings, any release can decode them."""
 
 

@@ -94,7 +94,8 @@ class Accelerator(accelerate.Accelerator):
             replicas = TrainerSettings.read().num_replica_groups or 1
         if replicas < 1:
             raise UsageError(f"replicas is {replicas}; it must be at least 1")
-        self._replicas, self._schedule_counts = replicas, schedule_counts
+        self._replicas = replicas
+        self._schedule_counts = schedule_counts
         self._options: dict[str, Any] = {"global_batch_size": global_batch_size}
         self._options |= {"seed_micro_batches": seed_micro_batches} | (loader or {})
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
@@ -111,7 +112,8 @@ class Accelerator(accelerate.Accelerator):
         self._manager: TrainingManager | None = None
         self._reducer: PreparedModel
         self._writer: CheckpointWriter
-        self._is_writer, self._has_ended = True, False
+        self._is_writer = True
+        self._has_ended = False
         self.step_failed = False
         super().__init__(*args, **kwargs)
         if self.distributed_type in UNSUPPORTED:
@@ -160,7 +162,8 @@ class Accelerator(accelerate.Accelerator):
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
         # A sharded model already averages gradients over the ranks, so Accelerate must not add DDP.
         if is_sharded(model):
-            device_placement, evaluation_mode = False, True
+            device_placement = False
+            evaluation_mode = True
         model = super().prepare_model(model, device_placement, evaluation_mode)
         if model not in self._modules:
             self._modules.append(model)
@@ -188,7 +191,8 @@ class Accelerator(accelerate.Accelerator):
     def _default_counts(self, scheduler: CommittingScheduler) -> str:
         """Return the default of ``schedule_counts``, and log it if the choice matters."""
         assert self._train_loader is not None
-        length, batches = scheduler.length, self._train_loader.unprepared_length
+        length = scheduler.length
+        batches = self._train_loader.unprepared_length
         fits = schedule_counts_batches(length, batches, self.gradient_accumulation_steps)
         counts = "steps"
         if self._manager is not None:
@@ -196,9 +200,11 @@ class Accelerator(accelerate.Accelerator):
         elif self._replicas == 1:
             reason = "replicas is 1. If it is sized from len(loader), it will not reach its end"
         elif length is None:
-            counts, reason = "batches", "its length is unreadable"
+            counts = "batches"
+            reason = "its length is unreadable"
         elif fits:
-            counts, reason = "batches", f"its length of {length} fits whole epochs of the unprepared loader"
+            counts = "batches"
+            reason = f"its length of {length} fits whole epochs of the unprepared loader"
         else:
             reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
         launched = TrainerSettings.read().num_replica_groups or 1
@@ -234,7 +240,8 @@ class Accelerator(accelerate.Accelerator):
     def _swap_class(self, wrapper: Any, new_class: type, prepared: list[Any]) -> Any:
         """Change the class of ``wrapper`` in place, because Accelerate already holds a reference to it."""
         if wrapper not in prepared:
-            wrapper.__class__, wrapper.accelerator = new_class, self
+            wrapper.__class__ = new_class
+            wrapper.accelerator = self
             prepared.append(wrapper)
             self._load_pending_states()
         return wrapper
@@ -341,7 +348,8 @@ class Accelerator(accelerate.Accelerator):
 
         If a failure interrupts the all-gather across replicas, the trigger stays set for the next call.
         """
-        is_set, manager = bool(super().check_trigger()), self._manager
+        is_set = bool(super().check_trigger())
+        manager = self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
             return is_set
         if self.is_catching_up:  # the peers are in a later epoch and would not join the all-gather
@@ -420,7 +428,8 @@ class Accelerator(accelerate.Accelerator):
                     states[index] = None
 
     def _end_resume(self) -> None:
-        resumed, self._pending_states = self._pending_states or {}, None
+        resumed = self._pending_states or {}
+        self._pending_states = None
         for name, states in resumed.items():
             if len(states) != (own := len(self._stateful_objects()[name])):
                 _log.warning("The checkpoint has %d %s, but this run has %d", len(states), name, own)
@@ -485,7 +494,8 @@ class Accelerator(accelerate.Accelerator):
 
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
         """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
-        config, manager = self.project_configuration, self.manager
+        config = self.project_configuration
+        manager = self.manager
         if config.automatic_checkpoint_naming:
             output_dir = self._checkpoints_dir / f"checkpoint_{config.iteration}"
         elif output_dir is None:
@@ -510,7 +520,8 @@ class Accelerator(accelerate.Accelerator):
 
     def _write(self, path: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
         config = self.project_configuration
-        whole, all_ranks = self._manually_sharded(), self._writer.all_ranks
+        whole = self._manually_sharded()
+        all_ranks = self._writer.all_ranks
         with (
             replaced(config.__dict__, {"automatic_checkpoint_naming": False, "iteration": config.iteration}),
             staged(
@@ -524,7 +535,8 @@ class Accelerator(accelerate.Accelerator):
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load a checkpoint, including the step and the position in the training data."""
-        config, loader = self.project_configuration, self._loader
+        config = self.project_configuration
+        loader = self._loader
         if input_dir is None and not config.automatic_checkpoint_naming:
             raise UsageError("load_state() requires input_dir unless automatic_checkpoint_naming is enabled")
         path = (

@@ -32,7 +32,8 @@ def set_seed(seed: int, device_specific: bool = False, deterministic: bool = Fal
         device_specific: give each rank of each replica its own random numbers, for example for dropout.
         deterministic: use deterministic algorithms.
     """
-    last_seed.value, last_seed.is_device_specific = seed, device_specific
+    last_seed.value = seed
+    last_seed.is_device_specific = device_specific
     accelerate.utils.set_seed(_rank_seed(0) if device_specific else seed, deterministic=deterministic)
 
 

@@ -43,8 +43,11 @@ class TrainLoader:
         move_to_device: bool,
         read_rates: Callable[[], Rates],
     ) -> None:
-        self._accelerator, self._replicas, self._move_to_device = accelerator, replicas, move_to_device
-        self.source, self._read_rates = source, read_rates
+        self._accelerator = accelerator
+        self._replicas = replicas
+        self._move_to_device = move_to_device
+        self.source = source
+        self._read_rates = read_rates
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
@@ -55,7 +58,8 @@ class TrainLoader:
         """The result of ``_read_rates`` just before the code that a restarted script repeats."""
 
     def connect(self, elastic: ElasticLoader, registered_state: Callable[[], Any]) -> None:
-        self._elastic, self._registered_state = elastic, registered_state
+        self._elastic = elastic
+        self._registered_state = registered_state
         order = elastic.sampler.order
         batches = -(-order.dataset_size // (order.batch_size * order.group_world_size * self._replicas))
         syncs_at_end = self._accelerator.gradient_state.sync_with_dataloader
@@ -70,7 +74,8 @@ class TrainLoader:
 
     def on_state_loaded(self) -> None:
         """The script has called ``load_state``, so it restores its own counters too."""
-        self._has_loaded_state, self._rates = True, None
+        self._has_loaded_state = True
+        self._rates = None
         self.set_epoch(self.epoch)
 
     @property
@@ -124,7 +129,8 @@ class TrainLoader:
         return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
 
     def set_epoch(self, epoch: int) -> None:
-        self._next_epoch, self._is_told_epoch = epoch, True
+        self._next_epoch = epoch
+        self._is_told_epoch = True
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends early if training is asked to stop."""
@@ -145,7 +151,8 @@ class TrainLoader:
         return batches
 
     def _batches(self) -> Iterator[Any]:
-        accelerator, elastic = self._accelerator, self.elastic
+        accelerator = self._accelerator
+        elastic = self.elastic
         loop = loop_of(accelerator.manager)
         if loop.position.uses_steps:
             self._next_epoch = elastic.epoch
@@ -186,7 +193,9 @@ class TrainLoader:
 
     def _follow_own_loop(self) -> None:
         manager = self._accelerator.manager
-        guesses, is_first, self._has_looped = loop_of(manager).guesses, not self._has_looped, True
+        guesses = loop_of(manager).guesses
+        is_first = not self._has_looped
+        self._has_looped = True
 
         def has_counter() -> bool:
             return self.epoch > 0 and may_be_epoch_counter(self._registered_state(), self.epoch)

@@ -54,7 +54,9 @@ def auto_prepare(**options: Any) -> None:
     _patches.install()
     if TrainerSettings.read().seed_micro_batches:
         options.setdefault("seed_micro_batches", True)
-    _patches.options, _patches.finished, _patches.mode = options, None, ModeChoice(options)
+    _patches.options = options
+    _patches.finished = None
+    _patches.mode = ModeChoice(options)
     tracker_scope.enable(options)
 
 
@@ -120,7 +122,8 @@ class _Patches:
         self._follow_lightning(module.Trainer)
 
     def _follow_lightning(self, kind: Any) -> None:
-        original_initialize, original_fit = kind.__init__, kind.fit
+        original_initialize = kind.__init__
+        original_fit = kind.fit
 
         @wraps(original_initialize)
         def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
@@ -136,7 +139,8 @@ class _Patches:
                 _one_world("lightning").use_all_ranks(trainer)
             return original_fit(trainer, *args, **kwargs)
 
-        kind.__init__, kind.fit = initialize, fit
+        kind.__init__ = initialize
+        kind.fit = fit
         if hasattr(kind, "_run"):  # otherwise ``initialize`` rejects this version
             kind._run = self._followed(kind._run, "lightning")
 

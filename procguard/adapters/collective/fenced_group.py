@@ -29,7 +29,8 @@ from procguard.wire.messages import QuorumId
 ABORTED_COUNT_MAX = 256  # how many aborts to remember for quorums that are not configured yet
 TASK_COUNT_MAX = 65_536  # bounds memory use if the caller never waits, since each task copies its buffers
 IDLE_COUNT_MAX = 1_000  # BufferPool frees arrays that go unused for this many ``take`` calls
-_INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
+_INT64_MIN = -(2**63)
+_INT64_MAX = 2**63 - 1
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,8 @@ class GroupQuorum:
             if self.error is not None:
                 return
             self.error = without_traceback(error)
-            pending, self._tasks = list(self._tasks), OrderedDict()
+            pending = list(self._tasks)
+            self._tasks = OrderedDict()
         self._fail(pending, error)
         self._on_end()
 

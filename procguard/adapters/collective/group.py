@@ -57,12 +57,14 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         super().__init__(timeout, host)
         self._pool = new_pool()
         self._secret = b""
-        self._requested_port, self._port = port, 0
+        self._requested_port = port
+        self._port = 0
         self._listen(bind_address(host))
 
     def _listen(self, address: str) -> None:
         listener = prepare_socket(listen(address, self._requested_port, BACKLOG, preferred=self._port))
-        self._bound, self._port = address, listener.getsockname()[1]
+        self._bound = address
+        self._port = listener.getsockname()[1]
         self._io = IoThread(listener, lambda: self._quorum)
 
     def advertise(self, host: str) -> None:

@@ -55,7 +55,8 @@ class IoThread:
 
     def __init__(self, listener: socket.socket, current_quorum: Callable[[], RingQuorum | None]) -> None:
         self._current_quorum = current_quorum
-        self._wakeup, self._ring_wakeup = Wakeup(), Wakeup()
+        self._wakeup = Wakeup()
+        self._ring_wakeup = Wakeup()
         self._using_ring = threading.Lock()
         self._rendezvous = Rendezvous(listener, self._wakeup)
         self._quorum: RingQuorum | None = None  # may lag behind ``current_quorum()``
@@ -129,7 +130,8 @@ class IoThread:
             return self._rendezvous.poll()
         if quorum is not self._quorum:
             self._close_ring()
-            self._quorum, self._sequence = quorum, 0
+            self._quorum = quorum
+            self._sequence = 0
             self._rendezvous.begin(quorum.config)
         task = quorum.next_task()
         if task is not None and task.payload is not None:

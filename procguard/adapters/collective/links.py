@@ -100,7 +100,8 @@ class GreetingReader:
 
     def verify_signature(self, secret: bytes) -> bool:
         """Return whether the greeting was signed with ``secret``. Always True if ``secret`` is empty."""
-        text, proof = self._received[: _GREETING.size], self._received[_GREETING.size :]
+        text = self._received[: _GREETING.size]
+        proof = self._received[_GREETING.size :]
         return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
 
     def read(self, sock: socket.socket) -> Greeting | None:

@@ -239,7 +239,8 @@ class _Acceptor:
 
     def _handle_greeting(self, connection: _Connection) -> None:
         """Accept or reject a connection, or defer the reply if the peer is in a newer quorum."""
-        config, greeting = self._config, connection.greeting
+        config = self._config
+        greeting = connection.greeting
         assert greeting is not None
         if config is None or (greeting.version == VERSION and greeting.quorum_id > config.quorum_id):
             connection.expires_at = time.monotonic() + DEFERRED_REPLY_TIMEOUT_S
@@ -308,7 +309,8 @@ class Rendezvous:
 
     def links(self) -> Links | None:
         """Return both connections, or None until both are established. The caller must close them."""
-        successor, predecessor = self._outgoing, self._acceptor.predecessor
+        successor = self._outgoing
+        predecessor = self._acceptor.predecessor
         if successor is None or successor.sock is None or not successor.is_answered or predecessor is None:
             return None
         links = Links(predecessor, successor.sock)
@@ -320,7 +322,9 @@ class Rendezvous:
 
     def describe_wait(self) -> tuple[str, tuple[int, ...]]:
         """Describe what the rendezvous is waiting for, and list the ranks. Thread-safe."""
-        successor, reasons, ranks = self._outgoing, [], []
+        successor = self._outgoing
+        reasons = []
+        ranks = []
         if successor is not None and not successor.is_answered:
             error = f" (last: {successor.last_error})" if successor.last_error else ""
             ranks.append(successor.config.successor)

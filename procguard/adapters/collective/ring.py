@@ -77,7 +77,8 @@ class Payload:
         offsets = dict.fromkeys(DTYPES, 0)
         self._views: list[NDArray[Any]] = []
         for buffer in buffers:
-            start, end = offsets[buffer.dtype], offsets[buffer.dtype] + buffer.size
+            start = offsets[buffer.dtype]
+            end = offsets[buffer.dtype] + buffer.size
             offsets[buffer.dtype] = end
             self._views.append(flats[buffer.dtype][start:end].reshape(buffer.shape))
             np.copyto(self._views[-1], buffer)
@@ -167,12 +168,14 @@ class Ring:
                 payload.step + 1
             ) % _SEQUENCE_MODULUS * _SEQUENCE_MODULUS + sequence % _SEQUENCE_MODULUS
         if isinstance(payload, Announcement):
-            self._step, self._is_last_step = 0, True
+            self._step = 0
+            self._is_last_step = True
             code = OPS.index(payload.op)
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, 0, 0, code, len(DTYPES), payload.size)
             self._exchange(self._scratch[:0], self._scratch[:0])
             return
-        ranks, is_in_place = self._config.world_size, isinstance(payload, InPlace)
+        ranks = self._config.world_size
+        is_in_place = isinstance(payload, InPlace)
         parts = (
             _divided(payload.arrays, 1 if ranks == 2 else ranks)
             if isinstance(payload, InPlace)
@@ -189,10 +192,13 @@ class Ring:
     def _gather_and_reduce(
         self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]
     ) -> None:
-        rank, ranks = self._config.rank, self._config.world_size
+        rank = self._config.rank
+        ranks = self._config.world_size
         rows = list(self._scratch_like(flat, (ranks - 1) * flat.size).reshape(ranks - 1, flat.size))
         rows.insert(rank, flat)
-        code, dtype, self._steps = OPS.index(payload.op), DTYPES.index(flat.dtype), ranks - 1
+        code = OPS.index(payload.op)
+        dtype = DTYPES.index(flat.dtype)
+        self._steps = ranks - 1
         for step in range(ranks - 1):
             self._step, self._is_last_step = step, step == ranks - 2 and part == self._last_part
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
@@ -206,11 +212,14 @@ class Ring:
         return self._scratch[: size * flat.itemsize].view(flat.dtype)
 
     def _reduce(self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]) -> None:
-        rank, ranks = self._config.rank, self._config.world_size
+        rank = self._config.rank
+        ranks = self._config.world_size
         bounds = [flat.size * index // ranks for index in range(ranks + 1)]
         segments = [flat[bounds[i] : bounds[i + 1]] for i in range(ranks)]
-        scratch, self._steps = self._scratch_like(flat, flat.size // ranks + 1), 2 * (ranks - 1)
-        code, dtype = OPS.index(payload.op), DTYPES.index(flat.dtype)
+        scratch = self._scratch_like(flat, flat.size // ranks + 1)
+        self._steps = 2 * (ranks - 1)
+        code = OPS.index(payload.op)
+        dtype = DTYPES.index(flat.dtype)
         for step in range(2 * (ranks - 1)):
             self._step = step
             self._is_last_step = step == 2 * (ranks - 1) - 1 and part == self._last_part
@@ -289,7 +298,9 @@ class Ring:
 
     def describe_wait(self) -> tuple[str, tuple[int, ...]]:
         """Describe which peers the current ring step is waiting for, and list them. Thread-safe."""
-        config, reasons, ranks = self._config, [], []
+        config = self._config
+        reasons = []
+        ranks = []
         if self._incoming:
             ranks.append(config.predecessor)
             reasons.append(f"{config.name(config.predecessor)} to send")

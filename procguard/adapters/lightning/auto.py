@@ -49,7 +49,8 @@ def replaced_arguments(arguments: Mapping[str, Any], options: Mapping[str, Any])
 
 def _devices(arguments: Mapping[str, Any], replicas: int | None) -> Any:
     """Return this replica's devices on this node. The script may ask for those of the whole job."""
-    devices, settings = arguments.get("devices", "auto"), TrainerSettings.read()
+    devices = arguments.get("devices", "auto")
+    settings = TrainerSettings.read()
     processes = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     total = (settings.group_world_size or 1) * (replicas or settings.num_replica_groups or 1)
     if isinstance(devices, str) and "," in devices:
@@ -76,7 +77,9 @@ class DDPLikeStrategy(ProcGuardStrategy):
 
     def __init__(self, is_ddp: bool, adds_sampler: bool, **options: Any) -> None:
         super().__init__(**options)
-        self._is_ddp, self._adds_sampler, self._has_global_batch = is_ddp, adds_sampler, True
+        self._is_ddp = is_ddp
+        self._adds_sampler = adds_sampler
+        self._has_global_batch = True
         self._script_options: dict[str, Any] = {}
         """The script's values of ``CONVERTED_OPTIONS``, while ``fit`` runs."""
         self._ddp_batches: DDPBatches | None = None
@@ -86,22 +89,26 @@ class DDPLikeStrategy(ProcGuardStrategy):
         self._script_options = {name: getattr(trainer, name, None) for name in CONVERTED_OPTIONS}
 
     def _elastic_loader(self, dataloader: Any) -> ElasticLoader:
-        replica, trainer = self._replica, self._trainer
+        replica = self._replica
+        trainer = self._trainer
         accumulation, limit, interval = (self._script_options[name] for name in CONVERTED_OPTIONS)
         replicas = self._replicas or self.manager.expected_replicas
-        ranks, seed = replicas * replica.parallelism.data_ranks, int(os.environ.get("PL_GLOBAL_SEED", "0"))
+        ranks = replicas * replica.parallelism.data_ranks
+        seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
         if isinstance(dataloader, DataLoader) and not isinstance(dataloader.dataset, IterableDataset):
             shuffles = self._adds_sampler and (self._is_ddp or ranks > 1)
             dataloader = with_rank_batches(dataloader, replica.parallelism.data_ranks)
             batches = DDPBatches(dataloader, ranks, accumulation, limit, seed if shuffles else None)
-            self._ddp_batches, batch_size = batches, batches.batch_size
+            self._ddp_batches = batches
+            batch_size = batches.batch_size
             dataloader = with_sampling(dataloader, batch_sampler=batches)
             trainer.limit_train_batches = 1.0
             if isinstance(interval, float) and interval < 1:
                 interval = max(1, int(batches.batches_per_rank * interval))
         else:
             reject_unsupported_options(trainer)  # a stream has no length to take a fraction of
-            self._ddp_batches, batch_size = None, getattr(dataloader, "batch_size", None) or 1
+            self._ddp_batches = None
+            batch_size = getattr(dataloader, "batch_size", None) or 1
             if isinstance(limit, int):
                 trainer.limit_train_batches = limit // accumulation
         if isinstance(interval, int):

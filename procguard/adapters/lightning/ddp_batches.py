@@ -30,15 +30,19 @@ class DDPBatches(WholeSteps):
         source: Any = loader.batch_sampler
         if source is None:
             raise UsageError("the DataLoader has batch_size=None; set batch_size or batch_sampler")
-        self._ranks, self._seed, self._epoch = ranks, seed, 0
+        self._ranks = ranks
+        self._seed = seed
+        self._epoch = 0
         self._is_batched = type(source) is not BatchSampler
         self.sampler = source if self._is_batched else source.sampler
         """Yields samples, or whole batches if the script has its own batch sampler."""
         self.batch_size = 1 if self._is_batched else source.batch_size
-        self._drops_batch, drops_samples = not self._is_batched and source.drop_last, False
+        self._drops_batch = not self._is_batched and source.drop_last
+        drops_samples = False
         if type(self.sampler) is DistributedSampler:
             self._seed = self.sampler.seed if self.sampler.shuffle else None
-            drops_samples, self.sampler = self.sampler.drop_last, range(len(source.sampler.dataset))
+            drops_samples = self.sampler.drop_last
+            self.sampler = range(len(source.sampler.dataset))
         elif self._is_batched:
             self._seed = None
         elif seed is not None and isinstance(self.sampler, (RandomSampler, SequentialSampler)):

@@ -99,7 +99,8 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
 
 def _estimated_stepping_batches(trainer: Any, original: Any = Trainer.estimated_stepping_batches) -> Any:
-    estimate, strategy = original.fget(trainer), trainer.strategy
+    estimate = original.fget(trainer)
+    strategy = trainer.strategy
     return strategy.count_steps(estimate) if isinstance(strategy, BaseStrategy) else estimate
 
 
@@ -208,7 +209,8 @@ class TrainingLoops:
         Pass a ``ReduceLROnPlateau`` scheduler config with ``is_plateau=True``, or an ``EarlyStopping``
         callback with ``is_plateau=False``.
         """
-        metric, trainer = config_or_callback.monitor, self._trainer
+        metric = config_or_callback.monitor
+        trainer = self._trainer
         trained = _logged_metadata(self._epoch._results, metric)
         after_validation = not is_plateau and not config_or_callback._check_on_train_epoch_end
         if (
@@ -253,7 +255,8 @@ class TrainingLoops:
 
     def checkpoint_state(self) -> dict[str, Any]:
         """Return the ``Trainer`` state for ProcGuard's own checkpoints, excluding the model and optimizer."""
-        state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
+        state = self.healing_state()
+        live = self._trainer.strategy.lightning_module_state_dict()
         replaced = {
             name: each
             for name, each in state["state_dict"].items()
@@ -317,7 +320,8 @@ class TrainingLoops:
             live = self._trainer.strategy.lightning_module_state_dict()
             live.update(state.get(REPLACED_WEIGHTS_KEY, {}))
             state = state | {"state_dict": live}
-        trainer, connector = self._trainer, self._trainer._checkpoint_connector
+        trainer = self._trainer
+        connector = self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # adopt the peer's checkpoint directory
             if "dirpath" in (peer := state["callbacks"].get(callback.state_key, {})):
                 callback.dirpath = peer["dirpath"]
@@ -402,7 +406,9 @@ class TrainingLoops:
 
         ``limit_train_batches`` can still end the epoch earlier.
         """
-        fetcher, progress, trainer = self._fit._data_fetcher, self._epoch.batch_progress, self._fit.trainer
+        fetcher = self._fit._data_fetcher
+        progress = self._epoch.batch_progress
+        trainer = self._fit.trainer
         if fetcher.length is not None:  # the fetcher has a length only with limit_train_batches
             fetcher.fetched = fetcher.length if is_last else progress.current.ready
             is_last = fetcher.fetched >= fetcher.length

@@ -27,7 +27,8 @@ class SharedTimers:
     """Costs one small all-reduce per step if there are ``intervals``, and nothing otherwise."""
 
     def __init__(self, intervals: Sequence[Interval] = ()) -> None:
-        self._intervals, self._last = intervals, [monotonic()] * len(intervals)
+        self._intervals = intervals
+        self._last = [monotonic()] * len(intervals)
         self._votes: torch.Tensor
 
     def hold(self) -> None:

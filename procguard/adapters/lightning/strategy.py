@@ -112,7 +112,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         super().__init__(ReplicaBuilder(manager | (loader or {})))
         if replicas is not None and (type(replicas) is not int or replicas < 1):
             raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
-        self._seed, self._replicas = seed, replicas
+        self._seed = seed
+        self._replicas = replicas
         self._estimated_total_steps: float | None = None
         self._lr_schedule_steps = inf
         """The ``estimated_stepping_batches`` that the module read during setup to size its LR schedule."""
@@ -156,7 +157,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
         self._check_options(trainer)
         self._loops = TrainingLoops(trainer)
-        self._estimated_total_steps, self._has_started_training = None, False
+        self._estimated_total_steps = None
+        self._has_started_training = False
         self._manager = self._replica.join(
             self.root_device,
             self._heal,
@@ -182,7 +184,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         loaders = [each.loader for each in self._loops.loaders()]
         if any(each.is_streaming for each in loaders):
             return estimate
-        orders, fixed = [each.sampler.order for each in loaders], self._replica.options.global_batch_size
+        orders = [each.sampler.order for each in loaders]
+        fixed = self._replica.options.global_batch_size
         replicas = 1 if fixed else self._expected_replicas()
         sizes = [(each.dataset_size, fixed or each.share_size * replicas) for each in orders]
         limit = trainer.limit_train_batches
@@ -192,7 +195,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         return self._estimated_total_steps
 
     def _expected_replicas(self) -> int:
-        settings, options = TrainerSettings.read(), self._replica.options
+        settings = TrainerSettings.read()
+        options = self._replica.options
         if self._replicas or settings.num_replica_groups:
             return self._replicas or self.manager.expected_replicas
         min_replicas = options.min_replica_size
@@ -217,7 +221,9 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._stop_all, self._is_path_taken, partial(average_metrics, self.manager)
         )
         self._restore_data_position()
-        manager, loops, optimizer = self.manager, self._loops, self.optimizers[0]
+        manager = self.manager
+        loops = self._loops
+        optimizer = self.optimizers[0]
         loops.begin_training()
         self._timers = SharedTimers(loops.time_intervals())
         if manager.stops_on_sigterm:
@@ -263,7 +269,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             # Lightning exits with code 0 after SIGTERM, so report explicitly that training has not finished.
             self._manager.shutdown(finished=False if self._trainer.received_sigterm else None)
             del self._writer
-        self._manager, self._loaders = None, []
+        self._manager = None
+        self._loaders = []
         super().teardown()
 
     # --- data ---------------------------------------------------------------------------------------
@@ -366,10 +373,12 @@ class ProcGuardStrategy(ReplicaStrategy):
                     self._loops.rewind_step()
                     self._retry_batch = self._retry_step(optimizer)
         finally:
-            self._retry_batch, self._is_retrying = None, False
+            self._retry_batch = None
+            self._is_retrying = False
 
     def _run_closure_and_commit(self, closure: Callable[[], Any], optimizer: Any) -> Any:
-        loss, self._retry_batch = closure(), None
+        loss = closure()
+        self._retry_batch = None
         while self._has_global_batch and loss is not None and not self._has_all_batches:
             loss = self._loops.accumulate_extra_batch(self._loops.fetch(), optimizer)
         if loss is None and (self.manager.has_peers or self._has_global_batch):
@@ -429,7 +438,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer.flush()
         self._retry_batch, batches_left = None, self._trainer.accumulate_grad_batches
         while True:
-            batch, batches_left = self._loops.fetch(), batches_left - 1
+            batch = self._loops.fetch()
+            batches_left = batches_left - 1
             if self._has_healed:  # on_train_batch_start ran before the heal, so call it again
                 self._loops.call_batch_start_hooks(batch, batches_left)
             if self._has_global_batch or self._has_all_batches:

@@ -70,7 +70,8 @@ def _reject_partial_steps(trainer: Any) -> None:
 
     Otherwise Lightning would run the epoch's last optimizer step on gradients that were never averaged.
     """
-    limit, accumulation_steps = trainer.limit_train_batches, trainer.accumulate_grad_batches
+    limit = trainer.limit_train_batches
+    accumulation_steps = trainer.accumulate_grad_batches
     if isinstance(limit, int) and limit % accumulation_steps:
         name = "fast_dev_run" if trainer.fast_dev_run else "limit_train_batches"
         raise UsageError(

@@ -76,9 +76,11 @@ def parse_parameters(
             values[name] = parse(value)
         except ValueError:
             raise UsageError(f"--rdzv-conf: invalid {name} {value!r}. Expected {what}.") from None
-    lighthouse, lighthouse_source = endpoint.strip(), ENDPOINT
+    lighthouse = endpoint.strip()
+    lighthouse_source = ENDPOINT
     if not lighthouse:
-        lighthouse, lighthouse_source = default_endpoint.strip(), LIGHTHOUSE
+        lighthouse = default_endpoint.strip()
+        lighthouse_source = LIGHTHOUSE
     if not lighthouse:
         raise UsageError(
             "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "

@@ -27,7 +27,8 @@ def main(argv: list[str]) -> None:
         print(USAGE)
         return
     as_module = argv[:1] == ["-m"]
-    target, arguments = argv[as_module : as_module + 1], argv[as_module + 1 :]
+    target = argv[as_module : as_module + 1]
+    arguments = argv[as_module + 1 :]
     if not target:
         sys.exit(USAGE)
     if not as_module and not os.path.exists(target[0]):

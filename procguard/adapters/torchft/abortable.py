@@ -90,7 +90,8 @@ class AbortableGroup:
         """Abort the current and future collectives of a quorum. Thread-safe."""
         with self._lock:
             self._last_aborted_quorum_id = max(self._last_aborted_quorum_id, quorum_id)
-            quorum, running = self._quorum, self._running
+            quorum = self._quorum
+            running = self._running
             if quorum.config.quorum_id != quorum_id:
                 return
             held = [getattr(self._innermost, "_pg", None)]
@@ -104,7 +105,8 @@ class AbortableGroup:
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
         """Run a call on another thread. If the quorum breaks, abandon it and raise ``QuorumBroken``."""
-        quorum, task = self._quorum, Task()
+        quorum = self._quorum
+        task = Task()
         quorum.register(task)
         if not task.future.done():
             _start_thread("connect", _complete_task, quorum, task, partial(call, *arguments))
@@ -113,7 +115,8 @@ class AbortableGroup:
 
     def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
         with self._lock:
-            self._quorum, self._running = TorchQuorum(QuorumConfig(opts.uuid, 0, ()), 0.0), set()
+            self._quorum = TorchQuorum(QuorumConfig(opts.uuid, 0, ()), 0.0)
+            self._running = set()
         self._raise_if_aborted(opts.uuid)
         _configuring.group = self
         try:
@@ -154,7 +157,8 @@ class AbortableGroup:
         private = tree_map_only(torch.Tensor, _clone if name in IN_PLACE else torch.empty_like, tensors)
         task = Task()
         with self._lock:
-            quorum, running = self._quorum, self._running
+            quorum = self._quorum
+            running = self._running
             running.add(task)
 
         def deliver(_: object) -> list[torch.Tensor]:
@@ -214,7 +218,9 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
 
     def __init__(self, future: Future[Any], outputs: Any, inner: Any) -> None:
         super().__init__()
-        self._outcome, self._outputs, self._inner = future, outputs, inner
+        self._outcome = future
+        self._outputs = outputs
+        self._inner = inner
         self._future = ManagedFuture(future, [])
         ended = self._completed = threading.Event()
         future.add_done_callback(lambda _: ended.set())  # runs after the torch future's callbacks

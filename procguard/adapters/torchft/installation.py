@@ -97,7 +97,8 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
             if isinstance(self._client, ManagerClient):
                 self._client.shutdown()
 
-    manager.__init__, manager.shutdown = __init__, shutdown
+    manager.__init__ = __init__
+    manager.shutdown = shutdown
 
 
 def _set_env_defaults(environ: MutableMapping[str, str]) -> None:

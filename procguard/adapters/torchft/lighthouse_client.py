@@ -211,7 +211,9 @@ class _HeartbeatTransport(ZmqMemberTransport):
         self._heartbeat_at = 0.0
 
     def start_heartbeats(self, interval_s: float, make_heartbeat: Callable[[], bytes]) -> None:
-        self._interval_s, self._make_heartbeat, self._heartbeat_at = interval_s, make_heartbeat, 0.0
+        self._interval_s = interval_s
+        self._make_heartbeat = make_heartbeat
+        self._heartbeat_at = 0.0
 
     def stop_heartbeats(self) -> None:
         self._make_heartbeat = None

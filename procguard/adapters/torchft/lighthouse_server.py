@@ -137,7 +137,8 @@ def _options(
         else _check_positive_int("join_timeout_ms", join_timeout_ms)
     )
     if heartbeat_timeout_ms is None:
-        timeout_ms, client_ms = HEARTBEAT_TIMEOUT_MS, CLIENT_TIMEOUT_MS
+        timeout_ms = HEARTBEAT_TIMEOUT_MS
+        client_ms = CLIENT_TIMEOUT_MS
     else:
         timeout_ms = client_ms = _check_positive_int("heartbeat_timeout_ms", heartbeat_timeout_ms)
     settings = Settings(

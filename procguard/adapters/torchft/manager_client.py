@@ -169,7 +169,8 @@ class ManagerClient:
 
     def shutdown(self) -> None:
         """Deregister the ranks that joined through this client. Not part of torchft's API."""
-        group, taken = self._group, tuple(self._joined_ranks)
+        group = self._group
+        taken = tuple(self._joined_ranks)
         if group is not None:
             leave_ranks(group.run, *taken)
 

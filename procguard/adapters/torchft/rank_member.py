@@ -119,7 +119,9 @@ class RankMember:
             ReplicaGroupLost: another rank of the group has exited.
         """
         with self._lock:
-            membership, machine, last = self._member(), self._machine, self._entered
+            membership = self._member()
+            machine = self._machine
+            last = self._entered
             membership.check_group()
             begun = self._collectives.begun if self._collectives is not None else 0
             if machine.round is not None and last is not None:
@@ -166,7 +168,9 @@ class RankMember:
         raise QuorumTimeout("every quorum lost a member before it could be used")
 
     def _request(self, current_round: Round, request: QuorumRequest, timeout_s: float) -> Quorum:
-        membership, group, last = self._member(), self._group, self._entered
+        membership = self._member()
+        group = self._group
+        last = self._entered
         is_quick = last is not None and self._clock() - last.joined_at <= QUORUM_REUSE_INTERVAL_MAX_S
         participant = Participant(
             replica_id=group.replica_id,
@@ -282,7 +286,8 @@ class StateOrigin:
         if step != self.step and self._peer_version is not None and self._peer_version[0] == step:
             self._finish_heal()
         if step != self.step:
-            self.step, self._committed_in = step, 0
+            self.step = step
+            self._committed_in = 0
         return self._committed_in
 
     def enter(self, quorum: Quorum, result: QuorumResult) -> None:

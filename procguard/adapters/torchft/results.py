@@ -128,7 +128,8 @@ def _decode_member_data(participant: Participant) -> tuple[str, dict[Hashable, o
         return "", None
     if not isinstance(content, dict):
         return "", None
-    store, data = content.get("store_address"), content.get("data")
+    store = content.get("store_address")
+    data = content.get("data")
     return store if isinstance(store, str) else "", data if isinstance(data, dict) else None
 
 

@@ -36,7 +36,8 @@ class CallbackState:
             and type(each).__module__.partition(".")[0] not in ("transformers", "procguard")
         ]
         self._initial: dict[int, dict[str, Any]] = {}
-        self._has_trained, self._began_at = False, time.time()
+        self._has_trained = False
+        self._began_at = time.time()
         self._tensorboard_callbacks = [each for each in callbacks if _has_timestamped_log_dir(each)]
         for each in self._tensorboard_callbacks:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())

@@ -40,7 +40,8 @@ class Epochs(TrainerCallback):
     def __init__(
         self, trainer: Any, steps_per_epoch: int, before_epoch: Callable[[], None] = lambda: None
     ) -> None:
-        self._trainer, self._before_epoch = trainer, before_epoch
+        self._trainer = trainer
+        self._before_epoch = before_epoch
         self._steps_per_epoch = steps_per_epoch
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
@@ -71,7 +72,8 @@ class Epochs(TrainerCallback):
         skip_data(self.position // self._steps_per_epoch)
         control.should_training_stop |= self.is_at_limit
         trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, control)
-        trainer.control.should_epoch_stop, self._has_ended = False, True
+        trainer.control.should_epoch_stop = False
+        self._has_ended = True
         return True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -108,7 +110,8 @@ class Epochs(TrainerCallback):
         self.resume(peer_state)
         if not self.has_begun:  # Trainer is about to call ``on_epoch_begin`` itself
             return False
-        trainer, had_ended = self._trainer, self._has_ended
+        trainer = self._trainer
+        had_ended = self._has_ended
         self._has_ended = peer_state["has_ended"]
         is_same = epoch_before == self.position // self._steps_per_epoch and not had_ended
         if self._has_ended or is_same:

@@ -22,7 +22,9 @@ class Generations:
     """
 
     def __init__(self, trainer: Any, order: TorchrunOrder, schedule: BatchSchedule) -> None:
-        self._trainer, self._order, self._schedule = trainer, order, schedule
+        self._trainer = trainer
+        self._order = order
+        self._schedule = schedule
         self._buffers: dict[tuple[int, int], Any] = {}
         """By lane and number of the generation."""
         self._inputs: dict[int, dict[str, Any]] = {}
@@ -30,8 +32,10 @@ class Generations:
 
     def inputs(self, batches: list[Any]) -> list[dict[str, Any]]:
         """Return the model inputs for all of the step's batches. This is a collective."""
-        layout, shares = self._order.layout, [place.share for place in self._schedule.step_places]
-        buffers, inputs = {}, {}
+        layout = self._order.layout
+        shares = [place.share for place in self._schedule.step_places]
+        buffers = {}
+        inputs = {}
         for share, batch in zip(shares, batches, strict=True):
             epoch, index = self._order.locate(share)
             number = epoch * self._order.batches_per_epoch + index
@@ -43,7 +47,8 @@ class Generations:
                     batch, number, self._buffers.get(key)
                 )
             buffers[key] = self._buffers[key]
-        self._buffers, self._inputs = buffers, inputs
+        self._buffers = buffers
+        self._inputs = inputs
         return self._with_job_tokens(inputs)
 
     def serialized(self) -> list[Any]:
@@ -56,7 +61,8 @@ class Generations:
         return buffers
 
     def load(self, buffers: list[Any]) -> None:
-        device, self._inputs = self._trainer.args.device, {}
+        device = self._trainer.args.device
+        self._inputs = {}
         self._buffers = {(lane, number): send_to_device(each, device) for lane, number, each in buffers}
 
     def _with_job_tokens(self, inputs: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:

@@ -79,7 +79,8 @@ class HeldModules:
 
     def _tensors(self) -> dict[str, dict[str, torch.Tensor]]:
         """Return each module's parameters and buffers, without the model's and without duplicates."""
-        model, found = self._trainer.model, dict[str, dict[str, torch.Tensor]]()
+        model = self._trainer.model
+        found = dict[str, dict[str, torch.Tensor]]()
         modules = [
             (name, each) for name, each in self._modules() if each not in (model, self._trainer.model_wrapped)
         ]
@@ -94,7 +95,8 @@ class HeldModules:
         return found
 
     def _modules(self) -> Iterator[tuple[str, nn.Module]]:
-        owners, counts = {"trainer": self._trainer}, Counter[str]()
+        owners = {"trainer": self._trainer}
+        counts = Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:
             counts[kind := type(callback).__name__] += 1
             owners[f"{kind} {counts[kind]}"] = callback

@@ -77,7 +77,8 @@ class BaseTrainer(Trainer):
         """Return a batch's input token count, summed over ranks, or 0 if token counting is disabled."""
         before = self.state.num_input_tokens_seen
         super()._track_num_input_tokens(inputs)
-        tokens, self.state.num_input_tokens_seen = self.state.num_input_tokens_seen - before, before
+        tokens = self.state.num_input_tokens_seen - before
+        self.state.num_input_tokens_seen = before
         return int(tokens)
 
     def count_work(self, inputs: Any) -> None:
@@ -91,7 +92,8 @@ class BaseTrainer(Trainer):
 
     def generate_inputs(self, batch: Any, number: int, buffer: Any) -> tuple[Any, Any]:
         """Return the inputs of micro-batch ``number`` and the new ``buffer``, for a trainer of TRL."""
-        self._step, self._buffered_inputs = number, buffer
+        self._step = number
+        self._buffered_inputs = buffer
         self.model.train()
         # Without ``ignore_data_skip``, TRL derives the number from the step if it has no buffer.
         with replaced(self.args.__dict__, {"ignore_data_skip": True}):
@@ -184,7 +186,8 @@ class BaseTrainer(Trainer):
             self._write(model, trial, checkpoint_path)
 
     def _write(self, model: Any, trial: Any, checkpoint_path: Path) -> None:
-        best, is_first_rank = self.state.best_model_checkpoint, self._replica.rank == 0
+        best = self.state.best_model_checkpoint
+        is_first_rank = self._replica.rank == 0
         with staged(
             self.manager, self._loader, checkpoint_path, all_ranks=self._writer.all_ranks
         ) as directory:

@@ -19,7 +19,8 @@ def scaled_loss(accelerator: Any, factor: float, replicas: int) -> Iterator[None
 
     Accelerate's collectives take their size from ``PartialState``, which does not change.
     """
-    backward, state = accelerator.backward, accelerator.state
+    backward = accelerator.backward
+    state = accelerator.state
     with (
         replaced(vars(accelerator), {"backward": lambda loss, **options: backward(loss * factor, **options)}),
         replaced(vars(state), {"num_processes": state.num_processes * replicas}),

@@ -32,7 +32,8 @@ class TrainerDraws:
     """
 
     def __init__(self, sampler: Any) -> None:
-        self.source, self._seed = sampler, 0
+        self.source = sampler
+        self._seed = 0
         chain = list(sampler_chain(sampler))
         self._shuffled = [each for each in chain if isinstance(each, RandomSampler)]
         found = [getattr(each, "generator", None) for each in chain if each not in self._shuffled]
@@ -53,11 +54,13 @@ class TrainerDraws:
         key = f"{seed}-{len(self.source)}-{zlib.crc32(torch.cat(self._initial).numpy()):08x}"
         if self.starts is not None and (found := self.starts.find(key, first, epoch)):
             # ``set_state`` crashes on a view with an offset.
-            first, states = found[0], [each.clone() for each in found[1].split([*map(len, states)])]
+            first = found[0]
+            states = [each.clone() for each in found[1].split([*map(len, states)])]
         for each in range(first, epoch + 1):
             if self.starts is not None:
                 self.starts.add(key, each, torch.cat(states))
-            items, states = self._pass(each, states), self._states()
+            items = self._pass(each, states)
+            states = self._states()
         self._next = epoch + 1, states
         return items
 
@@ -154,16 +157,19 @@ class TorchrunOrder(TrainerOrder):
     ) -> None:
         sampler, batch_size = split_batch_sampler(batches)
         super().__init__(sampler, seed, batch_size, order_seed)
-        self.layout, self._samples_per_epoch = layout, self.size
+        self.layout = layout
+        self._samples_per_epoch = self.size
         self._shuffles = None if batch_size is None else standard_shuffle(sampler, dataset)
-        drops_last, world_size = getattr(batches, "drop_last", False), layout.world_size
+        drops_last = getattr(batches, "drop_last", False)
+        world_size = layout.world_size
         self._fills_batches = (
             world_size > 1 and layout.even_batches and getattr(batches, "batch_size", None) is not None
         )
         self.batches_per_epoch = len(batches) // world_size if drops_last else -(-len(batches) // world_size)
         self.steps_per_epoch = -(-self.batches_per_epoch // layout.accumulation)
         self.global_batch_size = layout.accumulation * world_size * self.batch_size
-        self.size, self.has_equal_batches = self.steps_per_epoch * self.global_batch_size, True
+        self.size = self.steps_per_epoch * self.global_batch_size
+        self.has_equal_batches = True
 
     @property
     def _follows_torchrun(self) -> bool:

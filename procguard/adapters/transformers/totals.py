@@ -23,25 +23,22 @@ class JobTotals:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._step_counts: Any = None
-        self.flops, self.has_own_directory = 0.0, False
+        self.flops = 0.0
+        self.has_own_directory = False
         self._directory_hash = zlib.crc32(os.fsencode(trainer.args.output_dir)) % (1 << 16)
         self._missed_loss_totals = 0.0, 0
         """``(loss sum, step count)`` for the steps that the job ran without this process."""
 
     def state_dict(self) -> dict[str, Any]:
-        (loss, steps), (missed_loss, missed_steps) = (
-            self._trainer.own_losses(),
-            self._missed_loss_totals,
-        )
+        (loss, steps) = self._trainer.own_losses()
+        (missed_loss, missed_steps) = self._missed_loss_totals
         return {"operations": self.flops, "loss": loss + missed_loss, "steps": steps + missed_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the totals. Load the ``TrainerState`` first."""
         loss, steps = self._trainer.own_losses()
-        self.flops, self._missed_loss_totals = (
-            state["operations"],
-            (state["loss"] - loss, state["steps"] - steps),
-        )
+        self.flops = state["operations"]
+        self._missed_loss_totals = (state["loss"] - loss, state["steps"] - steps)
 
     def mean_loss(self) -> float:
         """Return the mean training loss, including losses that were loaded from a peer or a checkpoint."""

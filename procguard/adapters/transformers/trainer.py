@@ -151,7 +151,8 @@ class ProcGuardTrainer(BaseTrainer):
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Run ``Trainer.train``. ``max_steps`` counts committed steps."""
         reject_unsupported_options(self)
-        replica, parts = self._replica, self.args.gradient_accumulation_steps
+        replica = self._replica
+        parts = self.args.gradient_accumulation_steps
         replica.options.check_accumulation("gradient_accumulation_steps", parts)
         replica.connect_ranks(self.args.device)
         if replica.ranks != self.args.world_size:
@@ -160,7 +161,9 @@ class ProcGuardTrainer(BaseTrainer):
                 "launch it with torchrun, and set use_cpu=True to train on CPUs"
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
-        self._held, self._generations, self._step_losses = HeldModules(self), None, []
+        self._held = HeldModules(self)
+        self._generations = None
+        self._step_losses = []
         self._has_stopped_early, self._late_commit = False, LateCommit(self)
         self._manager = manager = replica.join(
             self.args.device,
@@ -210,7 +213,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._data = data = TrainingData(
             self, self._replica, dataloader, self._expected_replicas, self._matches_torchrun
         )
-        self._loader, max_steps = data.loader, data.max_steps()
+        self._loader = data.loader
+        max_steps = data.max_steps()
         if data.torchrun is not None and generates_samples(self):
             self._generations = Generations(self, data.torchrun, self._loader.sampler)
         loop_of(self.manager).batches_can_move = not generates_samples(self)
@@ -241,7 +245,8 @@ class ProcGuardTrainer(BaseTrainer):
 
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
         """Set up gradient averaging for the model that Trainer has wrapped, and restore the data position."""
-        replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
+        replica = self._replica
+        data_ranks = self._replica.parallelism.data_ranks
         model = self.model_wrapped  # the model may be wrapped in DDP even with a single rank
         replica.detect_parallelism(model)
         replica.broadcast(model)
@@ -310,7 +315,9 @@ class ProcGuardTrainer(BaseTrainer):
         self._batches = self._loader.micro_batches()
         self._remaining_batches = self._batches.peek()
         self._check_replicas(self.manager.num_participants())
-        self._generated, self._lane_counts, self._step_losses = [], [], []
+        self._generated = []
+        self._lane_counts = []
+        self._step_losses = []
         self._writer.elect()
         self.state.is_world_process_zero = self.is_world_process_zero()
         self._totals.begin_step(self._remaining_batches, contributes=self._loader.sampler.contributes)
@@ -495,7 +502,8 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _stateful_objects(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}
-        parts[CALLBACKS], scaler = self._callbacks, self.accelerator.scaler
+        parts[CALLBACKS] = self._callbacks
+        scaler = self.accelerator.scaler
         return parts if scaler is None else parts | {"scaler": scaler}
 
     def _set_replica_index(self, rank: int) -> None:

@@ -47,13 +47,15 @@ class TrainingData:
     def __init__(
         self, trainer: Any, replica: ReplicaBuilder, original: Any, replicas: int, matches_torchrun: bool
     ) -> None:
-        self._args, self._replicas = trainer.args, replicas
+        self._args = trainer.args
+        self._replicas = replicas
         self._manager: TrainingManager = trainer.manager
         self.torchrun: TorchrunOrder | None = None
         self.single_replica_error: str | None = None
         seed = self._args.seed if self._args.data_seed is None else self._args.data_seed
         seed = seed if (own := replica.options.data.get("seed")) is None else own
-        parts, ranks = self._args.gradient_accumulation_steps, replica.parallelism.data_ranks
+        parts = self._args.gradient_accumulation_steps
+        ranks = replica.parallelism.data_ranks
         size = replica.options.global_batch_size
         keeps_lanes = not self._args.average_tokens_across_devices
         layout = Layout(replicas, ranks, parts, trainer.accelerator.even_batches, keeps_lanes)
@@ -63,7 +65,8 @@ class TrainingData:
                 "split_batches=True is not supported; remove it from accelerator_config, and divide "
                 "per_device_train_batch_size by the number of ranks"
             )
-        loader, order = with_rank_batches(original, ranks), None
+        loader = with_rank_batches(original, ranks)
+        order = None
         if isinstance(original, DataLoader) and type(original.sampler) is DistributedSampler:
             loader = with_sampling(original, batch_size=original.batch_size, shuffle=original.sampler.shuffle)
         if not isinstance(original, DataLoader) or original.batch_sampler is None:
@@ -113,7 +116,8 @@ class TrainingData:
             layout = replace(layout, lanes=lanes, keeps_lanes=True, repeats=sampler.repeat_count)
             sampler = copy.copy(sampler)
             sampler.batch_size *= lanes  # the trainer sized it for the ranks of one replica
-            batches, is_fixed = BatchSampler(sampler, batches.batch_size, batches.drop_last), True
+            batches = BatchSampler(sampler, batches.batch_size, batches.drop_last)
+            is_fixed = True
         order: TrainerOrder
         if is_fixed:
             order = self.torchrun = TorchrunOrder(batches, loader.dataset, seed, layout, self._order_seed)

@@ -23,7 +23,8 @@ from procguard.system.helper_process import describe_exit
 T = TypeVar("T")
 
 INFINIBAND_DIR = Path("/sys/class/infiniband")
-PORT_DOWN_S, PORT_POLL_S = 30.0, 2.0
+PORT_DOWN_S = 30.0
+PORT_POLL_S = 2.0
 """A link that flaps comes back within seconds."""
 WHOLE_NODE = "this node"
 """The device of a finding about a check that could not run."""
@@ -47,7 +48,9 @@ class Hardware:
     ) -> None:
         is_bus_order = environment.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
         self._selection = Selection(environment.get("CUDA_VISIBLE_DEVICES"), workers, is_bus_order)
-        self._commands, self._timeout_s, self._clock = commands, timeout_s, clock
+        self._commands = commands
+        self._timeout_s = timeout_s
+        self._clock = clock
         self._environment = environment
         self._gpus: list[Gpu] | None = None
         self._ports: dict[str, str] | None = None

@@ -36,7 +36,8 @@ _log = logging.getLogger(__name__)
 UNEXPLAINED_FAILURES = 2
 RETIREMENT_TIMEOUT_S = 20.0
 NAME_CHARS_MAX = 200
-PASSED_TIMEOUT_S, FAILED_TIMEOUT_S = 2.0, 60.0
+PASSED_TIMEOUT_S = 2.0
+FAILED_TIMEOUT_S = 60.0
 """A healthy node does not wait for a lighthouse. A faulty one waits long enough for a takeover."""
 REPEAT_S = 1.0
 
@@ -58,8 +59,11 @@ class NodeChecks:
         rendezvous: LighthouseRendezvous | None,
         lacks_culprit: Callable[[], bool],
     ) -> None:
-        self._hardware, self._commands, self._job = hardware, commands, job
-        self._rendezvous, self._lacks_culprit = rendezvous, lacks_culprit
+        self._hardware = hardware
+        self._commands = commands
+        self._job = job
+        self._rendezvous = rendezvous
+        self._lacks_culprit = lacks_culprit
         self._round: Round | None = None
         self._failed_rounds = 0
         self._skipped: set[str] = set()
@@ -96,7 +100,9 @@ class NodeChecks:
         except OSError as error:
             _log.warning("Skipped the %s check: %s", rules.ALL_REDUCE, error)
             return ""
-        culprits, own, nodes = rules.isolate(ring), round_.group_rank, round_.nodes
+        culprits = rules.isolate(ring)
+        own = round_.group_rank
+        nodes = round_.nodes
         if own in culprits:
             partners = f"{nodes[own - 1].address} and {nodes[(own + 1) % len(nodes)].address}"
             detail = f"it fails with {partners}, which pass with other nodes"
@@ -127,7 +133,8 @@ class NodeChecks:
 
     def _identity(self) -> tuple[str, tuple[str, ...]]:
         """Return the host and its hardware. A new container has another host name, but the same GPUs."""
-        host, boot_id = socket.gethostname(), proc.boot_id()
+        host = socket.gethostname()
+        boot_id = proc.boot_id()
         if self._rendezvous:
             host = f"{host} ({self._rendezvous.address})"[:NAME_CHARS_MAX]
         return host, tuple(f"{boot_id}/{name}" for name in self._hardware.gpu_uuids[:NAMES_MAX] or [host])
@@ -140,7 +147,8 @@ class JobLink(NamedTuple):
 
     def ask(self, report: CheckReport, commands: CommandRunner) -> CheckAnswer | None:
         """Return the final answer, or None if the lighthouse is unreachable."""
-        began_at, timeout_s = time.monotonic(), FAILED_TIMEOUT_S if report.failed else PASSED_TIMEOUT_S
+        began_at = time.monotonic()
+        timeout_s = FAILED_TIMEOUT_S if report.failed else PASSED_TIMEOUT_S
         has_answered = False
         with suppress(ProcGuardError, OSError), closing(Observer(self.connect())) as observer:
             while (waited_s := time.monotonic() - began_at) < timeout_s and not commands.is_stopped:
@@ -163,7 +171,8 @@ def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLin
 
         def connect() -> MemberTransport:
             assert settings.lighthouse is not None
-            host, port = settings.lighthouse.host, settings.lighthouse.port
+            host = settings.lighthouse.host
+            port = settings.lighthouse.port
             return ZmqMemberTransport(host, port, member_keys(settings.keys, settings.group or ""))
 
         assert settings.job_id is not None

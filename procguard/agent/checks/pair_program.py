@@ -51,7 +51,8 @@ def main(directory: Path, rank: int, address: str, timeout_s: float) -> None:
             # NCCL passes on CUDA errors, such as a lack of memory, without a type of their own.
             results.append("unknown" if "cuda" in str(error).lower() else "failed")
 
-    thread, began_at = threading.Thread(target=reduce, daemon=True), time.monotonic()
+    thread = threading.Thread(target=reduce, daemon=True)
+    began_at = time.monotonic()
     thread.start()
     for _ in range(round(timeout_s / TICK_S)):
         thread.join(TICK_S)

@@ -22,7 +22,8 @@ from procguard.system.files import replace_file
 POLL_S = 0.5
 JOIN_TIMEOUT_S = 15.0
 """A node that has not announced itself by then does not take part, such as one of an earlier release."""
-STARTUP_TIMEOUT_S, REDUCE_TIMEOUT_S = 120.0, 30.0
+STARTUP_TIMEOUT_S = 120.0
+REDUCE_TIMEOUT_S = 30.0
 
 
 class _Side(NamedTuple):
@@ -47,7 +48,9 @@ def run_pairs(
     is_canceled: Callable[[], object],
 ) -> list[list[Status]]:
     """Return the argument of ``rules.isolate``. It is empty if the round ends. Raises ``OSError``."""
-    own, size, began_at = round_.group_rank, len(round_.nodes), time.monotonic()
+    own = round_.group_rank
+    size = len(round_.nodes)
+    began_at = time.monotonic()
     notes: dict[int, tuple[_Side, _Side]] = {}
     with ExitStack() as stack:
         programs = [_Program(rank, round_.nodes[own].address, commands, stack) for rank in (1, 0)]
@@ -78,7 +81,9 @@ class _Program:
         arguments = directory, str(rank), address, str(REDUCE_TIMEOUT_S)
         command = sys.executable, "-m", "procguard.agent.checks.pair_program", *arguments
         self._process = stack.enter_context(commands.started(command, DEVNULL))
-        self._directory, self._side, self._has_started = Path(directory), _Side(), False
+        self._directory = Path(directory)
+        self._side = _Side()
+        self._has_started = False
 
     def read(self) -> _Side:
         if self._side.status is None:

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import torch
 
-SIZE, INNER_SIZE, REPEATS = 2048, 256, 2
+SIZE = 2048
+INNER_SIZE = 256
+REPEATS = 2
 """Sums of 256 terms from -1 to 1 are exact in every floating-point format, in any order."""
 BLOCK = 128
 

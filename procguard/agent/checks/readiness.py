@@ -27,7 +27,8 @@ class Readiness:
     """``check`` is the health check's command line, or empty to skip it. Only ``stop`` is thread-safe."""
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
-        self._check, self._check_timeout_s = check, check_timeout_s
+        self._check = check
+        self._check_timeout_s = check_timeout_s
         self.commands = CommandRunner(environment)
         self._gpu_memory = GpuMemory(environment, self.commands)
 
@@ -72,14 +73,16 @@ class GpuMemory:
         visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
         program = shutil.which(NVIDIA_SMI, path=environment.get("PATH"))
         self._command = [program, *QUERY, *([f"--id={visible}"] if visible else [])] if program else []
-        self._commands, self._clock = commands, clock
+        self._commands = commands
+        self._clock = clock
         self._baseline_mib: dict[str, int] | None = None
 
     def await_free(self) -> None:
         """Wait, with a timeout, for usage to return to the baseline. The first call records the baseline."""
         if not self._command:
             return
-        began_at, used = self._clock(), self._used()
+        began_at = self._clock()
+        used = self._used()
         if self._baseline_mib is None:
             self._baseline_mib = used
             return
@@ -108,7 +111,8 @@ class GpuMemory:
         try:
             code, output = self._commands.run(self._command, QUERY_TIMEOUT_S)
         except OSError:  # includes TimeoutError
-            code, output = -1, ""
+            code = -1
+            output = ""
         if code != 0:
             self._command = []
             return {}

@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-GPU, INFINIBAND, PRODUCT, ALL_REDUCE = "gpu", "infiniband", "matmul", "all-reduce"
+GPU = "gpu"
+INFINIBAND = "infiniband"
+PRODUCT = "matmul"
+ALL_REDUCE = "all-reduce"
 WRONG_PRODUCTS_MIN = 2
 RING_NODES_MIN = 3
 """Two nodes cannot determine which of them is at fault."""
@@ -98,7 +101,8 @@ def uses_port(name: str, environment: Mapping[str, str]) -> bool:
     if environment.get("NCCL_IB_DISABLE") == "1":
         return False
     listed = environment.get("NCCL_IB_HCA", "")
-    excludes, is_exact = listed.startswith("^"), listed.removeprefix("^").startswith("=")
+    excludes = listed.startswith("^")
+    is_exact = listed.removeprefix("^").startswith("=")
     adapter, _, port = name.rpartition(":")
     entries = [f"{each}:".split(":")[:2] for each in listed.lstrip("^=").split(",") if each]
     is_listed = not entries or any(

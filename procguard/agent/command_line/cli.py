@@ -45,7 +45,9 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
-    status, stand_in, publisher = DONE, None, None
+    status = DONE
+    stand_in = None
+    publisher = None
     treat_preemption_as_sigterm()  # the default action would lose the workers' snapshots
     console = LaunchConsole(is_command=True)
     level = "WARNING"

@@ -76,7 +76,9 @@ def _launch_config(line: CommandLine, environment: Mapping[str, str]) -> LaunchC
 
 
 def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
-    options, settings, nodes = line.options, TrainerSettings.read(environment), plan.max_nodes
+    options = line.options
+    settings = TrainerSettings.read(environment)
+    nodes = plan.max_nodes
     if plan.min_nodes != nodes:
         raise UsageError(
             f"--replicas requires a fixed --nnodes, got {plan.min_nodes}:{nodes}. Use one number."
@@ -100,12 +102,15 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
         given_launch_id=settings.launch_id or "",
         quorum_timeout_s=(settings.quorum_timeout or QUORUM_TIMEOUT).total_seconds(),
     )
-    node_rank, wanted = _node_rank(plan, line, environment), options["nproc_per_node"]
-    workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
+    node_rank = _node_rank(plan, line, environment)
+    wanted = options["nproc_per_node"]
+    workers = wanted if isinstance(wanted, int) else None
+    gpus = devices.visible_gpus(environment)
     # GPU detection can fail in a container. If no GPU is found, use ``CUDA_VISIBLE_DEVICES``, provided that
     # it lists enough GPUs for all workers. With ``--nproc-per-node gpu``, a list of any length is accepted.
     if not gpus:
-        listed, groups = devices.unverified_gpus(environment), max(1, plan.replicas // nodes)
+        listed = devices.unverified_gpus(environment)
+        groups = max(1, plan.replicas // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
     own = place_groups(plan.replicas, nodes, node_rank or 0, gpus, workers)
     default_id = f"run-{uuid4().hex[:12]}" if external else "" if plan.meets_in_directory else DEFAULT_JOB
@@ -121,7 +126,9 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
 
 def _node_rank(plan: JobPlan, line: CommandLine, environment: Mapping[str, str]) -> int | None:
     """Return this node's rank in a job with replicas, or None if the lighthouse assigns it."""
-    nodes, external, from_slurm = plan.max_nodes, plan.external_lighthouse, line.options["from_slurm"]
+    nodes = plan.max_nodes
+    external = plan.external_lighthouse
+    from_slurm = line.options["from_slurm"]
     if nodes == 1:
         if from_slurm and environment["SLURM_STEP_NUM_TASKS"] != "1":
             raise UsageError(
@@ -145,7 +152,8 @@ def _node_rank(plan: JobPlan, line: CommandLine, environment: Mapping[str, str])
 
 def _command(line: CommandLine, environment: Mapping[str, str]) -> tuple[str, tuple[str, ...]]:
     """Return the program that a worker runs, and its arguments."""
-    options, script = line.options, (line.script, *line.arguments)
+    options = line.options
+    script = (line.script, *line.arguments)
     if options["no_python"] and options["module"]:
         raise UsageError("--no-python and --module are mutually exclusive. Remove one of them.")
     if options["no_python"] and not options["run_path"]:

@@ -56,7 +56,8 @@ def _is_one_replica(plan: JobPlan, environment: Mapping[str, str]) -> bool:
 
 def _inherited(keys: set[str], environment: Mapping[str, str]) -> dict[str, Any]:
     """Parse the lighthouse's environment variables. They may be meant for a lighthouse, so none is fatal."""
-    values, found = {}, find_lighthouse_variables(keys, environment)
+    values = {}
+    found = find_lighthouse_variables(keys, environment)
     for option in OPTIONS:
         if (variable := found.get(option.dest)) and option.parse:
             try:

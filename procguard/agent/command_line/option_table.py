@@ -10,8 +10,12 @@ from procguard.agent.workers.logs import Std
 from procguard.agent.workers.safe_packages import package_patterns
 
 COMMON = "options that most jobs need"
-WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
-FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
+WORKERS = "workers"
+SCRIPT = "script"
+NODES = "multi-node"
+FAILURES = "restarts and shutdown"
+OUTPUT = "output"
+HIDDEN = ""
 MONITORING = "monitoring"
 
 

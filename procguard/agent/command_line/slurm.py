@@ -33,7 +33,9 @@ PREEMPTION_SIGNAL = "USR1"
 COMMAND_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
-FIRST_PORT, PORTS_PER_JOB, NUM_PORT_RANGES = 15_000, 20, 700
+FIRST_PORT = 15_000
+PORTS_PER_JOB = 20
+NUM_PORT_RANGES = 700
 """The Slurm job ID selects a port range, so that several jobs can share a machine.
 
 All ranges are below the ephemeral ports.
@@ -59,7 +61,8 @@ def defaults(
     Raises:
         UsageError: this is not an ``srun`` task, or the host of task 0 cannot be determined.
     """
-    job, step = environment.get("SLURM_JOB_ID"), environment.get("SLURM_STEP_ID")
+    job = environment.get("SLURM_JOB_ID")
+    step = environment.get("SLURM_STEP_ID")
     if not job or not step:
         where = "directly in the batch script" if job else "outside a Slurm job"
         raise UsageError(f"--from-slurm cannot be used {where}. Run: srun procguard-run --from-slurm ...")

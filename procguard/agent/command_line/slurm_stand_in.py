@@ -46,7 +46,8 @@ class StandIn:
         run_command: slurm.RunCommand = slurm.run_command,
     ) -> None:
         self._directory = locate(directory) if directory else None
-        self._environment, self._run_command = environment, run_command
+        self._environment = environment
+        self._run_command = run_command
         self._job = environment["SLURM_JOB_ID"]
         self._step = f"{self._job}.{environment['SLURM_STEP_ID']}.{environment.get('SLURM_RESTART_COUNT', 0)}"
         self._is_exiting = False
@@ -88,7 +89,8 @@ class StandIn:
         """
         if self._directory is None:
             return False
-        storage, note = storage_at(self._directory), f"{LEASE_DIRECTORY}/{EXIT_NOTE}"
+        storage = storage_at(self._directory)
+        note = f"{LEASE_DIRECTORY}/{EXIT_NOTE}"
         with suppress(OSError):
             if self._environment.get("SLURM_NODEID") == "0":
                 if storage.names(LEASE_DIRECTORY):

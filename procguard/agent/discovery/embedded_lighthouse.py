@@ -55,7 +55,8 @@ class PortPair:
     """
 
     def __init__(self, bind: str, port: int) -> None:
-        self.bind, self.port = bind, port
+        self.bind = bind
+        self.port = port
         with ExitStack() as stack:
             for each in (port, port + 1):
                 stack.enter_context(host_lock(f"port-{each}"))
@@ -91,7 +92,8 @@ class EmbeddedLighthouse:
     def __init__(
         self, ports: PortPair, owner: str, launch: str, after_epoch: int = 0, keys: MemberKeys | None = None
     ) -> None:
-        self.ports, self.keys = ports, keys
+        self.ports = ports
+        self.keys = keys
         self._address = Address({"0.0.0.0": LOOPBACK, "::": "::1"}.get(ports.bind, ports.bind), ports.port)
         with ExitStack() as stack:
             try:

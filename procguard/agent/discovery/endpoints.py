@@ -14,7 +14,9 @@ from procguard.agent.plan import JobPlan
 from procguard.errors import UsageError
 
 LOOPBACK = "127.0.0.1"
-MASTER_PORT, C10D_PORT, LIGHTHOUSE_PORT = 29500, 29400, 29510
+MASTER_PORT = 29500
+C10D_PORT = 29400
+LIGHTHOUSE_PORT = 29510
 PORT_OFFSET = 10
 PORT_MAX = 65_535
 DEFAULT_RUN_ID = "none"
@@ -53,7 +55,8 @@ def resolve(plan: JobPlan, *, has_credentials: bool = False) -> Route:
 
     Configured lighthouse credentials (``has_credentials``) are a hint that the lighthouse is external.
     """
-    least, most = plan.min_nodes, plan.max_nodes
+    least = plan.min_nodes
+    most = plan.max_nodes
     if most > 1 and plan.checkpoint_dir and not (plan.rdzv_endpoint or plan.master_addr):
         return Route(Mode.DIRECTORY, port=plan.master_port or 0)
     if plan.rdzv_backend == "c10d":

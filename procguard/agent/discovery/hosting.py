@@ -37,7 +37,9 @@ from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeL
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.rendezvous_messages import RunEnd
 
-RENEW_S, VALID_S, LAPSED_S = 1.0, 6.0, 10.0
+RENEW_S = 1.0
+VALID_S = 6.0
+LAPSED_S = 10.0
 """The interval between records, how long the holder relies on one, and when others may contend."""
 UNREACHABLE_S = 7.0
 """How long the lighthouse must be silent before a launcher contends. See ``node_list.SILENT_S``."""
@@ -49,8 +51,10 @@ RECORDS_MISSING_MAX = 2
 """A directory that lacks more of its holder's records may be a copy. If it is not, contending fails."""
 EPOCH_MARGIN = 600_000
 """A successor skips this many epochs, to pass any that its predecessor used but did not record."""
-ASK_S, FAST_ASK_S = 0.5, 0.1
-READ_S, FAST_READ_S = 5.0, 0.25
+ASK_S = 0.5
+FAST_ASK_S = 0.1
+READ_S = 5.0
+FAST_READ_S = 0.25
 CONFLICT_S = 15.0
 """How long another job, or another node with this rank, gets to exit before this launcher reports it."""
 OUTCOME_RECORDED_S = 4.0
@@ -150,16 +154,21 @@ class Hosting:
     """
 
     def __init__(self, settings: Settings, directory: str, now: float) -> None:
-        self.address, self.job = settings.fixed_address, "" if settings.fixed_address is None else "home"
-        self.has_joined, self.is_serving = False, settings.hosts_fixed_address
+        self.address = settings.fixed_address
+        self.job = "" if settings.fixed_address is None else "home"
+        self.has_joined = False
+        self.is_serving = settings.hosts_fixed_address
         self.rank: int | None = None
         self.answer: NodeListAnswer | None = None
         self.outcome: OutcomeView | None = None
         self.inherited_outcome: OutcomeView | None = None
         self.error: ProcGuardError | None = None
-        self.held_step, self.token = 0, settings.token
-        self._settings, self._directory = settings, directory
-        self._presence, self._suspensions = Presence.PRESENT, SuspensionDetector(now, 2.0)
+        self.held_step = 0
+        self.token = settings.token
+        self._settings = settings
+        self._directory = directory
+        self._presence = Presence.PRESENT
+        self._suspensions = SuspensionDetector(now, 2.0)
         self._grant: Incarnation | None = None
         self._own_address = settings.fixed_address if settings.hosts_fixed_address else None
         self._epoch = self._started_after_epoch = self._contact_number = 0
@@ -177,13 +186,17 @@ class Hosting:
         """When the pending ``AccessLease`` began."""
         self._ask_at = self._access_at = self._contend_at = self._start_at = now
         self._failing_since = inf
-        self._problem, self._problem_since, self._problem_at = "", inf, -inf
+        self._problem = ""
+        self._problem_since = inf
+        self._problem_at = -inf
         """The last storage error, and when the errors of its outage began and ended."""
         self._seen_at = self._contact_at = self._waiting_since = now
         self._holder_answered_at = self._owner_met_at = -inf
-        self._predecessor, self._other_holder_heard_at = "", now
+        self._predecessor = ""
+        self._other_holder_heard_at = now
         """The holder that this launcher has replaced, and the last sign of life of another holder."""
-        self._conflict, self._conflict_since = "", inf
+        self._conflict = ""
+        self._conflict_since = inf
         self._was_doubted = False
         """Whether the lighthouse last took this launcher for one of another job."""
         self._log_waiting_at = now + WAITING_LOG_S
@@ -216,7 +229,8 @@ class Hosting:
 
     def may_train(self, now: float) -> bool:
         """Return whether the lease has confirmed ``address``, so that the workers may use it."""
-        record, answer = self._record, self.answer
+        record = self._record
+        answer = self.answer
         if now - self._failing_since > LAPSED_S + NEWCOMER_DELAY_S:
             return True  # an unusable directory must not block the workers indefinitely
         if self.is_holder:
@@ -266,11 +280,14 @@ class Hosting:
     def run_ended(self, end: RunEnd, now: float) -> None:
         """Record the end of the rendezvous, which the lighthouse may forget before this launcher asks."""
         outcome = JobOutcome.FINISHED if end is RunEnd.SUCCEEDED else JobOutcome.FAILED
-        self._run_outcome, self._access_at = OutcomeView(outcome, is_final=True), now
+        self._run_outcome = OutcomeView(outcome, is_final=True)
+        self._access_at = now
 
     def leave(self, presence: Presence, now: float) -> None:
         """Leave the job. A holder keeps the lease until ``release``."""
-        self._presence, self._ask_at, self.rank = presence, now, None
+        self._presence = presence
+        self._ask_at = now
+        self.rank = None
 
     def release(self) -> AccessLease | None:
         """Return the last effect, for a launcher that has stopped its lighthouse."""
@@ -280,7 +297,8 @@ class Hosting:
 
     def lighthouse_failed(self, text: str, now: float) -> None:
         """Stop renewing the lease, so that another launcher takes over."""
-        self.is_serving, self._contend_at = False, now + 2 * LAPSED_S
+        self.is_serving = False
+        self._contend_at = now + 2 * LAPSED_S
         self._logs.append(f"This node cannot host the job: {text}")
         if not self.has_joined:
             self.error = UsageError(text)
@@ -289,7 +307,9 @@ class Hosting:
         if self._writing is not None or self._record is None:
             self._failing_since = min(self._failing_since, now)
         self._note_outage(text, now)
-        self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
+        self._accessed_at = None
+        self._writing = None
+        self._access_at = now + RENEW_S
         if self.address is None and may_pass:
             self._log_once(f"Cannot use {self._directory}: {text}. Retrying")
         elif not (may_pass or self.has_joined or self._settings.fixed_address):
@@ -304,20 +324,26 @@ class Hosting:
         began_at = now if self._accessed_at is None else self._accessed_at
         if began_at - self._problem_at > LAPSED_S:
             self._problem_since = began_at
-        self._problem, self._problem_at = f"cannot use the lease in {self._directory}: {problem}", now
+        self._problem = f"cannot use the lease in {self._directory}: {problem}"
+        self._problem_at = now
 
     def stored(self, record: LeaseRecord | None, now: float) -> None:
         """Handle the newest record, as read at the end of an ``AccessLease``."""
-        began_at, written, before = self._accessed_at, self._writing, self._record
+        began_at = self._accessed_at
+        written = self._writing
+        before = self._record
         if began_at is not None and now - began_at > VALID_S:
             self._note_outage("the storage did not respond", now)
         was_empty = self._has_read and before is None
-        self._accessed_at, self._writing, self._has_read = None, None, True
+        self._accessed_at = None
+        self._writing = None
+        self._has_read = True
         if record is None:  # the directory is new, or was deleted
             return
         if not record.holder and before is not None:
             # No file was readable, as when all were pruned during a slow read. That is not another job.
-            is_newer, written = record.number > before.number, None
+            is_newer = record.number > before.number
+            written = None
             record = replace(before, number=record.number, is_released=False) if is_newer else before
         self._adopt_description(record)
         self._record, self._is_shared = record, self._is_shared or record.is_shared
@@ -329,7 +355,8 @@ class Hosting:
                 self._other_holder_heard_at = now
         if before is None or before.holder != record.holder:
             self._failing_since = inf
-            self._holder_answered_at, self._ask_at = -inf, now
+            self._holder_answered_at = -inf
+            self._ask_at = now
         if self.is_holder:
             if written is not None and written.number == record.number and began_at is not None:
                 self._hold(record, before, began_at, now)
@@ -351,12 +378,14 @@ class Hosting:
     def _inherit(self, record: LeaseRecord, now: float, *, has_advanced: bool) -> None:
         is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
         if self.has_joined and (self._has_seen_holder or is_followed):
-            self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
+            self.outcome = record.outcome or self.outcome
+            self.inherited_outcome = record.outcome
             if has_advanced and _is_success(record.outcome):
                 self._contend_at = now + RENEW_S  # a node that only awaited this record needs no lighthouse
 
     def _hold(self, record: LeaseRecord, before: LeaseRecord | None, began_at: float, now: float) -> None:
-        is_alone, is_renewal = self._settings.is_alone, before is not None and before.holder == record.holder
+        is_alone = self._settings.is_alone
+        is_renewal = before is not None and before.holder == record.holder
         if before is not None and self._is_behind(before):
             self._log_once(f"{self._directory} is a copy of a running job's directory. Starting another job")
         self._may_join = True
@@ -371,8 +400,10 @@ class Hosting:
             for outcome in (before.outcome, self.outcome) if self.has_joined else ():
                 if _is_success(outcome):
                     self.inherited_outcome = outcome
-        self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
-        self._own_address, self._ask_at = parse_address(record.address), -inf
+        self._valid_until = None if is_alone else began_at + VALID_S
+        self._has_seen_holder = True
+        self._own_address = parse_address(record.address)
+        self._ask_at = -inf
         if not self.is_serving:
             self.is_serving, self._needs_start, self.address = True, True, self._own_address
             if self.has_joined:
@@ -382,14 +413,17 @@ class Hosting:
                 )
 
     def _follow(self, record: LeaseRecord, now: float) -> None:
-        address, self.is_serving = parse_address(record.address), False
+        address = parse_address(record.address)
+        self.is_serving = False
         if address != self.address:
             if self.has_joined:
                 self._logs.append(f"The lighthouse is now on {record.host}, at {address}")
-            self.address, self._ask_at = address, now
+            self.address = address
+            self._ask_at = now
 
     def receive(self, address: Address, answer: NodeListAnswer, now: float) -> None:
-        settings, record = self._settings, self._record
+        settings = self._settings
+        record = self._record
         if answer.launch != settings.launch:
             if address == self.address == settings.fixed_address and not self.has_joined:
                 where = f"the lighthouse at {address} belongs to another job"
@@ -401,7 +435,8 @@ class Hosting:
         if answer.is_retired:
             is_current = answer.owner == settings.token and answer.epoch > self._started_after_epoch
             if self.is_serving and is_current:
-                self._needs_start, self._predecessor = True, ""
+                self._needs_start = True
+                self._predecessor = ""
             if self._needs_start and self._valid_until is not None and now > self._valid_until:
                 self._log_once(
                     f"The lighthouse has paused: this node cannot renew the lease in {self._directory}, and "
@@ -409,7 +444,8 @@ class Hosting:
                 )
             return
         if record is not None and answer.owner == record.holder and self._is_ours(record):
-            self._holder_answered_at, self._has_seen_holder = now, True
+            self._holder_answered_at = now
+            self._has_seen_holder = True
             if address != self.address and not record.is_released:
                 self._follow(record, now)
                 return
@@ -419,7 +455,8 @@ class Hosting:
             self._accept(answer, now)
 
     def _accept(self, answer: NodeListAnswer, now: float) -> None:
-        settings, record = self._settings, self._record
+        settings = self._settings
+        record = self._record
         if self.answer is None or self.answer.owner != answer.owner:
             self._owner_met_at = now
         self.answer, self._contact_at, self._epoch = answer, now, max(self._epoch, answer.epoch)
@@ -460,7 +497,8 @@ class Hosting:
             self.rank = self._grant = None
         else:
             # A grant from a replaced node 0 that has no lease must not displace a node of the running job.
-            self.rank, self._grant = answer.rank, answer.grant if answer.lease_number else None
+            self.rank = answer.rank
+            self._grant = answer.grant if answer.lease_number else None
         self.outcome = answer.outcome
 
     def _describe(self, problem: str, launch: str) -> str:
@@ -495,25 +533,29 @@ class Hosting:
 
     def _check_missed_outcome(self, now: float) -> None:
         """End a launcher whose rendezvous has ended without it, once no lighthouse can report that."""
-        record, outcome = self._record, self._missed_outcome()
+        record = self._record
+        outcome = self._missed_outcome()
         if record and outcome and (record.is_released or now - self._seen_at >= LAPSED_S):
             succeeded = outcome.outcome is JobOutcome.FINISHED
             text = f"the job has {'succeeded' if succeeded else 'failed'} without this node"
             self.is_serving, self.error = False, self.error or RendezvousClosed(text, succeeded=succeeded)
 
     def _start(self, now: float) -> Iterator[Effect]:
-        record, valid_until = self._record, self._valid_until
+        record = self._record
+        valid_until = self._valid_until
         is_fresh = valid_until is None or self._start_at <= now < valid_until - VALID_S / 2
         if self._needs_start and self.is_serving and is_fresh:
             known = max(record.epoch if record else 0, self._epoch)
-            self._needs_start, self._started_after_epoch = False, known and known + EPOCH_MARGIN
+            self._needs_start = False
+            self._started_after_epoch = known and known + EPOCH_MARGIN
             self._epoch = self._started_after_epoch
             was_delayed = now - self._problem_at < 2 * LAPSED_S
             outage = (self._problem, now - self._problem_since) if was_delayed else ("", 0.0)
             yield StartLighthouse(self._started_after_epoch, *outage)
 
     def _ask(self, now: float) -> Iterator[Effect]:
-        settings, record = self._settings, self._record
+        settings = self._settings
+        record = self._record
         if now < self._ask_at:
             return
         self._ask_at = now + (ASK_S if self.has_joined else FAST_ASK_S)
@@ -566,11 +608,14 @@ class Hosting:
             yield self._begin_access(None, FAST_READ_S, now)
 
     def _begin_access(self, record: LeaseRecord | None, interval_s: float, now: float) -> AccessLease:
-        self._accessed_at, self._writing, self._access_at = now, record, now + interval_s
+        self._accessed_at = now
+        self._writing = record
+        self._access_at = now + interval_s
         return AccessLease(self._directory, record, self._record.number if self._record else 0)
 
     def _should_contend(self, now: float) -> bool:
-        record, settings = self._record, self._settings
+        record = self._record
+        settings = self._settings
         if not self._has_read or self._presence is not Presence.PRESENT or self._missed_outcome():
             return False
         is_newcomer = settings.fixed_address is None and not self.has_joined
@@ -592,7 +637,8 @@ class Hosting:
         return is_remembered and now - self._contact_at >= UNREACHABLE_S
 
     def _next_record(self) -> LeaseRecord:
-        settings, last = self._settings, self._record or LeaseRecord(0)
+        settings = self._settings
+        last = self._record or LeaseRecord(0)
         # Until the holder releases the lease, replicas that have finished training may only be frozen.
         has_ended = last.outcome is not None and (last.is_released or bool(settings.job_prefix))
         is_unfinished = not has_ended and not self._is_behind(last)
@@ -616,7 +662,9 @@ class Hosting:
         )
 
     def _check_waiting(self, now: float) -> None:
-        settings, record, answer = self._settings, self._record, self.answer
+        settings = self._settings
+        record = self._record
+        answer = self.answer
         if self.has_joined:
             if answer is not None and answer.lease_number and not self._has_seen_holder and self._has_read:
                 if now - self._waiting_since > LAPSED_S:

@@ -55,7 +55,8 @@ from procguard.wire.rendezvous_messages import RunEnd
 _log = logging.getLogger(__name__)
 
 JOB_KEY_VARIABLE = "PROCGUARD_JOB_KEY"
-RECONNECT_S, UNUSED_S = 1.5, 5.0
+RECONNECT_S = 1.5
+UNUSED_S = 5.0
 CLOSE_TIMEOUT_S = 3.0
 LINGER_S = 2.0
 """How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
@@ -101,11 +102,14 @@ class HostingThread:
         local_addr: str | None = None,
         first_port: int = LIGHTHOUSE_PORT,
     ) -> None:
-        self.state, self.lighthouse = Hosting(settings, directory, time.monotonic()), lighthouse
+        self.state = Hosting(settings, directory, time.monotonic())
+        self.lighthouse = lighthouse
         self.node_count = settings.node_count
         self.on_error: Callable[[Exception], None] | None = None
         self.on_stop_request: Callable[[], None] = lambda: None
-        self._settings, self._stack, fixed_address = settings, ExitStack(), settings.fixed_address
+        self._settings = settings
+        self._stack = ExitStack()
+        fixed_address = settings.fixed_address
         self._host = local_addr or reachable_address(fixed_address.host if fixed_address else None)
         # On node 0's host, leave its port to a launcher that replaces it.
         self._first_port = (
@@ -125,7 +129,8 @@ class HostingThread:
         self._wakeup = Wakeup()
         files = TemporaryDirectory(prefix="procguard_hosting_", ignore_cleanup_errors=True)
         self._files = Path(self._stack.enter_context(files))
-        self._address_file, self._report = self._files / "lighthouse", self._files / "directory"
+        self._address_file = self._files / "lighthouse"
+        self._report = self._files / "directory"
         self._stack.enter_context(set_variable(DIRECTORY_REPORT.name, str(self._report)))
         if settings.is_alone:
             self._report.with_suffix(READY_SUFFIX).touch()
@@ -141,7 +146,8 @@ class HostingThread:
             request_file(LEASE_DIRECTORY, settings.token),
         )
         self._stack.callback(self._stop_listener.close)
-        self._storage, self._starter = JobThread("procguard-lease"), JobThread("procguard-lighthouse")
+        self._storage = JobThread("procguard-lease")
+        self._starter = JobThread("procguard-lighthouse")
         self._thread = threading.Thread(target=self._run, name="procguard-hosting", daemon=True)
         self._thread.start()
 
@@ -279,7 +285,8 @@ class HostingThread:
             self._inbox.get()(now)
 
     def _wait(self) -> None:
-        fds, timeout_s = (self._wakeup.fileno(),), self.state.interval_s
+        fds = (self._wakeup.fileno(),)
+        timeout_s = self.state.interval_s
         if (address := self.state.address) is not None and address in self._connections:
             self._connections[address][0].transport.wait(timeout_s, fds)
         else:
@@ -290,7 +297,8 @@ class HostingThread:
 
     def _publish(self, now: float) -> None:
         """Write the files that this node's other processes read. A cleaner may have deleted them."""
-        address, ready = self.state.address, self._report.with_suffix(READY_SUFFIX)
+        address = self.state.address
+        ready = self._report.with_suffix(READY_SUFFIX)
         self._files.mkdir(0o700, exist_ok=True)
         if address is not None and (self._addresses[-1:] != [address] or not self._address_file.exists()):
             addresses = [*(each for each in self._addresses if each != address), address]
@@ -390,7 +398,8 @@ class _Directory:
     """The checkpoint directory that the workers have named in ``report``, or else that of the launcher."""
 
     def __init__(self, default: str, report: Path) -> None:
-        self._directory, self._report = default, report
+        self._directory = default
+        self._report = report
 
     def read(self) -> str:
         with suppress(OSError):
@@ -413,7 +422,8 @@ def recording(directory: str, is_writer: Callable[[], bool]) -> Iterator[Recorde
 @contextmanager
 def set_variable(name: str, value: str) -> Iterator[None]:
     """Set an environment variable for the processes that are started within this context."""
-    before, os.environ[name] = os.environ.get(name), value
+    before = os.environ.get(name)
+    os.environ[name] = value
     try:
         yield
     finally:

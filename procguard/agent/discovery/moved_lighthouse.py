@@ -27,7 +27,9 @@ class MovedLighthouse:
     def __init__(
         self, directory: str, launch: str, job_id: str, first_addresses: Collection[Address]
     ) -> None:
-        self._directory, self._launch, self._job_id = directory, launch, job_id
+        self._directory = directory
+        self._launch = launch
+        self._job_id = job_id
         self._first_addresses = first_addresses
         self._record: LeaseRecord | None = None
         self._reader: threading.Thread | None = None

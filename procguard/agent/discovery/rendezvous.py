@@ -103,10 +103,14 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         LighthouseUnreachable: no lighthouse responds.
         LighthouseRejected: the lighthouse rejects this node.
     """
-    is_shared, environment = route.mode is Mode.EXTERNAL, link.environment
+    is_shared = route.mode is Mode.EXTERNAL
+    environment = link.environment
     found = _parameters(plan, plan.rdzv_endpoint or route.host or plan.checkpoint_dir, route, environment)
     with ExitStack() as stack:
-        address, run_id, fixed_address, hosting = plan.local_addr, plan.run_id or DEFAULT_RUN_ID, None, None
+        address = plan.local_addr
+        run_id = plan.run_id or DEFAULT_RUN_ID
+        fixed_address = None
+        hosting = None
         if not is_shared:
             hosting, fixed_address = _find_or_host(plan, route, found.join_timeout_s, link, stack)
             lighthouse = hosting.wait_until_joined() if hosting else fixed_address
@@ -114,7 +118,8 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
                 link.console.remark(OPEN_TO_ALL)
             source = "--rdzv-endpoint" if plan.rdzv_endpoint else "--master-addr and --master-port"
             if route.mode is Mode.DIRECTORY and hosting:
-                source, run_id = "--checkpoint-dir", plan.run_id or hosting.state.job
+                source = "--checkpoint-dir"
+                run_id = plan.run_id or hosting.state.job
             found = found._replace(lighthouse=str(lighthouse), lighthouse_source=source)
             # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name
             # here, because the result may be a loopback address, which other nodes cannot reach.
@@ -148,7 +153,8 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             parse_address(found.lighthouse), rendezvous.connect, JOB_PREFIX + run_id, is_shared
         )
         if hosting is not None:
-            hosting.on_error, hosting.on_stop_request = rendezvous.expel, link.job_stopping.set
+            hosting.on_error = rendezvous.expel
+            hosting.on_stop_request = link.job_stopping.set
             rendezvous.on_run_ended = hosting.run_ended
         try:
             yield rendezvous
@@ -184,7 +190,8 @@ def _find_or_host(
         timeout_s=timeout_s,
         unnamed_nodes=plan.max_nodes if master and not (_given_run_id(plan) or launch_id) else 0,
     )
-    lighthouse, first_port = None, LIGHTHOUSE_PORT
+    lighthouse = None
+    first_port = LIGHTHOUSE_PORT
     if master is not None:
         port, lighthouse, is_shared = _find_at_fixed_address(plan, route, settings, stack)
         settings = settings._replace(
@@ -215,7 +222,8 @@ def _find_at_fixed_address(
     """Return the port, the lighthouse if this node has started it, and whether it is another job's."""
     ports = _ports(plan, route)
     target = f"the job's lighthouse on {route.host}, port {' or '.join(map(str, ports))}"
-    attempts, waited_s = _attempts(target, settings.timeout_s), 0.0
+    attempts = _attempts(target, settings.timeout_s)
+    waited_s = 0.0
     job_id = JOB_PREFIX + settings.job_id
     moved = _moved_lighthouse(plan, route, settings.launch)
     # A node that has the address serves it in any case, for nodes that do not know the directory.

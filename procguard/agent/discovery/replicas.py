@@ -31,7 +31,8 @@ from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 
 def start_hosting(plan: JobPlan, console: LaunchConsole) -> HostingThread:
     """Start the lighthouse if this is node 0 of a job with a fixed address, and start tracking it."""
-    settings, lighthouse = _settings(plan), None
+    settings = _settings(plan)
+    lighthouse = None
     if (address := settings.fixed_address) is not None and plan.node_rank == 0:
         lighthouse = _start_at(address, plan, settings)
         address = Address(address.host, lighthouse.ports.port)
@@ -49,8 +50,10 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
 
     Only for a job with ``is_named_launch``. Any other node that arrives after the end starts another run.
     """
-    launch, directory = _settings(plan).launch, locate(plan.checkpoint_dir)
-    number, renewed_at = -1, 0.0
+    launch = _settings(plan).launch
+    directory = locate(plan.checkpoint_dir)
+    number = -1
+    renewed_at = 0.0
     while True:
         try:
             record = read_lease(directory)
@@ -63,7 +66,8 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
         ):
             return None
         if record.number != number:
-            number, renewed_at = record.number, time.monotonic()
+            number = record.number
+            renewed_at = time.monotonic()
         if record.is_released or time.monotonic() - renewed_at > 2 * LAPSED_S:
             return record.outcome
         pause(RENEW_S)
@@ -74,7 +78,8 @@ def has_finished(outcome: OutcomeView | None) -> bool:
 
 
 def _settings(plan: JobPlan) -> Settings:
-    nodes, directory = plan.max_nodes, plan.checkpoint_dir
+    nodes = plan.max_nodes
+    directory = plan.checkpoint_dir
     address = Address(plan.master_addr, plan.master_port or LIGHTHOUSE_PORT) if plan.master_addr else None
     job_id = "" if plan.run_id == DEFAULT_JOB else plan.run_id
     launch_id = plan.launch_id if nodes == 1 else plan.given_launch_id
@@ -97,7 +102,8 @@ def _settings(plan: JobPlan) -> Settings:
 
 
 def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLighthouse:
-    is_alone, port = plan.max_nodes == 1, address.port
+    is_alone = plan.max_nodes == 1
+    port = address.port
     bind = LOOPBACK if is_alone else "::" if bind_address(address.host) == "::" else "0.0.0.0"
     try:
         ports = PortPair.first_free(bind, port) if is_alone and not plan.master_port else PortPair(bind, port)

@@ -56,12 +56,15 @@ class TorchRendezvous:
     def __init__(self, handler: Any, local_world_size: int, max_restarts: int) -> None:
         self.run_id: str = handler.get_run_id()
         self.worker_environment: Mapping[str, str] = {}
-        self._handler, self._local_world_size, self._max_restarts = handler, local_world_size, max_restarts
+        self._handler = handler
+        self._local_world_size = local_world_size
+        self._max_restarts = max_restarts
         self._round = Round(0, 0, 0, (), "", 0)
         self._restarts = 0
         self._store: Any = None
         self._port: ReservedPort | None = None
-        self._cancel_reason, self._cancel_cause = "", CancelCause()
+        self._cancel_reason = ""
+        self._cancel_cause = CancelCause()
         self._purpose = ""
         self._report = AttemptReport()
         self._succeeded = False
@@ -91,11 +94,14 @@ class TorchRendezvous:
         self._store.set(f"node/{formed.rank}", json.dumps(own))
         offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
         hosts, sizes, restarts, ports = zip(*offers, strict=True)
-        self._restarts, self._cancel_reason, self._cancel_cause = max(restarts), "", CancelCause()
+        self._restarts = max(restarts)
+        self._cancel_reason = ""
+        self._cancel_cause = CancelCause()
         purpose = self._purpose = ""
         if self._store.check(["planned"]):
             purpose, self._restarts = json.loads(self._store.get("planned"))
-        nodes, master = tuple(map(Node, hosts, hosts, sizes)), formed.bootstrap_store_info.master_addr
+        nodes = tuple(map(Node, hosts, hosts, sizes))
+        master = formed.bootstrap_store_info.master_addr
         mismatch = describe_releases(
             {f"node {rank} ({host})": self._release_of(rank) for rank, host in enumerate(hosts)}
         )
@@ -157,12 +163,14 @@ class TorchRendezvous:
         if self._await_purpose(PURPOSE_WAIT_S if is_last else 0.0):
             return True
         self._restarts += 1
-        may_restart, host = self._restarts <= self._max_restarts, socket.gethostname()
+        may_restart = self._restarts <= self._max_restarts
+        host = socket.gethostname()
         self._cancel(f"workers failed on {host}: {text}", CancelCause(kind, host), closed=not may_restart)
         return may_restart
 
     def restart_for(self, purpose: str) -> None:
-        self._purpose, host = purpose, socket.gethostname()
+        self._purpose = purpose
+        host = socket.gethostname()
         with suppress(Exception):  # the watcher thread reports store failures
             self._store.set("purpose", purpose)
         self._cancel(f"{host} requested a {purpose}", CancelCause(node=host))
@@ -232,8 +240,12 @@ class TorchRendezvous:
 
         Each node also monitors the heartbeats of the node with the next group rank.
         """
-        store, rank, count = self._store, self._round.group_rank, len(self._round.nodes)
-        neighbor, last_count, changed_at = (rank + 1) % count, 0, time.monotonic()
+        store = self._store
+        rank = self._round.group_rank
+        count = len(self._round.nodes)
+        neighbor = (rank + 1) % count
+        last_count = 0
+        changed_at = time.monotonic()
         while not done.wait(POLL_S):
             store.add(f"heartbeat/{rank}", 1)
             if (finished := store.add("finished", 0)) == count:
@@ -246,7 +258,8 @@ class TorchRendezvous:
                     self._cancel_cause = CancelCause(CancelKind(kind), node)
                 return str(store.get("reason").decode())
             if (heartbeats := store.add(f"heartbeat/{neighbor}", 0)) != last_count:
-                last_count, changed_at = heartbeats, time.monotonic()
+                last_count = heartbeats
+                changed_at = time.monotonic()
             elif time.monotonic() - changed_at > KEEP_ALIVE_S:
                 cause = CancelCause(CancelKind.NODE_LOST, self._round.nodes[neighbor].name)
                 self._cancel(f"node {neighbor} was lost: no heartbeat for {KEEP_ALIVE_S:g} s", cause)

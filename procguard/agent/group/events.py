@@ -34,7 +34,10 @@ class EventReporter:
     def __init__(
         self, console: LaunchConsole, state: RoundState, hangs: SharedDetector, hook: WorkerHook
     ) -> None:
-        self._console, self._state, self._hangs, self._hook = console, state, hangs, hook
+        self._console = console
+        self._state = state
+        self._hangs = hangs
+        self._hook = hook
         self._is_interrupted = False
         self._exit_summary = ""
         """The diagnosis that would add nothing to the last failure's exit status."""
@@ -46,7 +49,8 @@ class EventReporter:
         """The attempt's interruption, unless nodes may have left on request."""
         self._cancellation: RoundCanceled | None = None
         self._has_cause = self._has_lost_node = False
-        self._last_action, self._straggled_s = 0, 0.0
+        self._last_action = 0
+        self._straggled_s = 0.0
         self._witnessed = ""
         """The attempt's first failure that has certainly begun on this node."""
 
@@ -56,7 +60,8 @@ class EventReporter:
             if (error := Raised(*fields)).kind != ReplicaGroupLost.__name__:
                 self._console.add(error)
         with self._hangs as detector:
-            step, idle_s = None if self._is_interrupted else detector.last_step, detector.idle_s
+            step = None if self._is_interrupted else detector.last_step
+            idle_s = detector.idle_s
             first_step = detector.steps.first
         self._console.add(None if step is None else Stepped(step, idle_s, first_step))
 
@@ -83,7 +88,8 @@ class EventReporter:
         self._show_witnessed()
         self._is_interrupted, self._members, self._unreported = False, self._hosts(), self._hosts()
         self._failure = self._cancellation = None
-        hosts, limit = list(self._hosts().values()), self._state.group.spec.max_restarts
+        hosts = list(self._hosts().values())
+        limit = self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
         tag = f"{crc32(ascii((round_.nodes, round_.master_port)).encode()):08x}-"
         self._console.add(
@@ -100,7 +106,8 @@ class EventReporter:
 
     def running(self) -> None:
         state = self._state
-        own, total = len(state.group.workers), sum(node.local_world_size for node in state.round.nodes)
+        own = len(state.group.workers)
+        total = sum(node.local_world_size for node in state.round.nodes)
         workers = counted(own, "worker") if own == total else f"{own} of {total} workers"
         self._console.open(
             f"Running {state.group.spec.get_entrypoint_name()} with {workers} on {state.hostname}"
@@ -130,7 +137,8 @@ class EventReporter:
             hosts = [self._state.hostname] if self._witnessed else []
             self._interrupt(Interrupted(event.why, None, hosts, is_failure=bool(hosts), is_cold_retry=True))
             return
-        host, kind = self._hosts().get(event.node), event.kind
+        host = self._hosts().get(event.node)
+        kind = event.kind
         if host and kind is CancelKind.NODE_LOST and self._has_departed(host):
             kind = CancelKind.NODE_LEFT
         why = event.why.replace(event.node, host) if host else event.why
@@ -267,12 +275,15 @@ class EventReporter:
 
     def _isolated_hosts(self, round_: Round, remaining: set[str]) -> list[str]:
         """A lighthouse whose own node loses its network evicts all other nodes, which later reconnect."""
-        contact, members = self._console.lighthouse, self._members
-        stayed, evicted = members.keys() & remaining, members.keys() - remaining
+        contact = self._console.lighthouse
+        members = self._members
+        stayed = members.keys() & remaining
+        evicted = members.keys() - remaining
         if contact is None or contact.is_separate or len(stayed) != 1:
             return []
         # A spare can take the place of a node that reconnects a moment later.
-        back, has_left = evicted & {*round_.new_nodes}, any(left for _, left in round_.absences)
+        back = evicted & {*round_.new_nodes}
+        has_left = any(left for _, left in round_.absences)
         if not back or back - {*round_.reconnected} or has_left:
             return []
         # With only two nodes, nothing shows on which side the network has failed.
@@ -283,15 +294,19 @@ class EventReporter:
         text = f"{host} and {peer} lost contact" if peer else f"{host} was cut off from all other nodes"
         is_cause = bool(failure and (failure.is_node_lost or self._has_lost_node or not self._has_cause))
         self._console.add(Lost(text, failure.step if failure else None, host, is_cause, peer))
-        self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
+        self._has_cause = True
+        self._has_lost_node = True
+        self._exit_summary = ""
 
     def _interrupt(self, event: Interrupted) -> None:
         if not self._is_interrupted:
             self.poll()
-            self._is_interrupted, self._exit_summary = True, ""
+            self._is_interrupted = True
+            self._exit_summary = ""
             event = event._replace(step=self._hangs.last_step)
             self._failure = event if event.is_failure and not event.was_terminated else None
-            self._has_cause, self._has_lost_node = not (event.awaits_diagnosis or event.is_hang), False
+            self._has_cause = not (event.awaits_diagnosis or event.is_hang)
+            self._has_lost_node = False
             self._console.add(event)
 
     def _note_culprits(self, ranks: Sequence[int]) -> None:
@@ -306,11 +321,14 @@ class EventReporter:
         host = self._unreported.pop(name)
         step, is_cause = (self._failure.step, not self._has_cause) if self._failure else (None, False)
         self._console.add(Lost(why.replace(name, host), step, host, is_cause))
-        self._has_cause, self._has_lost_node, self._exit_summary = True, True, ""
+        self._has_cause = True
+        self._has_lost_node = True
+        self._exit_summary = ""
 
     def _hosts(self) -> dict[str, str]:
         """Return the host of each node by its name, which is a ``process_name`` in ProcGuard's rendezvous."""
-        round_, own = self._state.round, process_name(os.getpid())
+        round_ = self._state.round
+        own = process_name(os.getpid())
         has_suffixes = round_.nodes[round_.group_rank].name == own
         suffixes = own.removeprefix(self._state.hostname).count("-") if has_suffixes else 0
         return {node.name: node.name.rsplit("-", suffixes)[0] for node in round_.nodes}

@@ -65,7 +65,8 @@ from procguard.wire.rendezvous_messages import COLD_RETRY, CancelKind
 
 _log = logging.getLogger(__name__)
 
-WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
+WAIT_LOG_DELAY_S = 3.0
+WAIT_LOG_INTERVAL_S = 60.0
 SAVE_DELAY_S = 5.0
 """A node that has waited this long for a round writes its newest snapshot to disk."""
 _STATUS_BY_EXIT_KIND = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
@@ -83,8 +84,12 @@ class GroupLoop:
     ) -> None:
         self.diagnosis = Diagnosis()
         """The root cause across all nodes, after a failed run."""
-        self._plan, self._link, self._console, self._standby = plan, link, link.console, standby
-        self._logs, self._preload = plan.logs_specs or DefaultLogsSpecs(), preloaded(plan.warm_restart)
+        self._plan = plan
+        self._link = link
+        self._console = link.console
+        self._standby = standby
+        self._logs = plan.logs_specs or DefaultLogsSpecs()
+        self._preload = preloaded(plan.warm_restart)
         has_log_dir = _run_directory_specs(self._logs).log_dir not in (None, os.devnull)
         if plan.on_agent_death == "keep" and not (plan.run_id and has_log_dir):
             raise UsageError(
@@ -98,7 +103,8 @@ class GroupLoop:
         self._stop_signals, self._forwarded_signals = handled_signals(plan)
         self._hangs = SharedDetector(plan.progress_timeout, allow_rollback=bool(plan.replicas))
         self._readiness = Readiness(plan.node_check, plan.node_check_timeout, link.environment)
-        self._state, self._machine = RoundState(WorkerGroup(spec)), GroupMachine(plan)
+        self._state = RoundState(WorkerGroup(spec))
+        self._machine = GroupMachine(plan)
         self._joined_round = self._state.round
         """During a pause, this is ahead of the workers' round."""
         self._inbox: Queue[object] = Queue()
@@ -176,7 +182,10 @@ class GroupLoop:
 
     def _open(self, stack: contextlib.ExitStack) -> RunRecord | None:
         """Create the agent's components. Return the saved state of a previous agent that crashed, if any."""
-        plan, state, spec, post = self._plan, self._state, self._state.group.spec, self._inbox.put
+        plan = self._plan
+        state = self._state
+        spec = self._state.group.spec
+        post = self._inbox.put
         self._directory, record = stack.enter_context(
             open_run_directory(
                 _run_directory_specs(self._logs),
@@ -243,12 +252,14 @@ class GroupLoop:
         self._step(event)
 
     def _node_checks(self) -> NodeChecks | None:
-        plan, commands = self._plan, self._readiness.commands
+        plan = self._plan
+        commands = self._readiness.commands
         if not plan.builtin_checks:
             return None
         hardware = Hardware(self._link.environment, plan.nproc_per_node, commands, plan.node_check_timeout)
         rendezvous = self._rendezvous if isinstance(self._rendezvous, LighthouseRendezvous) else None
-        job, investigator = find_job(rendezvous, self._link), self._monitor.investigator
+        job = find_job(rendezvous, self._link)
+        investigator = self._monitor.investigator
         return NodeChecks(hardware, commands, job, rendezvous, investigator.lacks_culprit)
 
     def _finish(self, outcome: Outcome) -> None:
@@ -291,7 +302,8 @@ class GroupLoop:
 
     def _log_long_wait(self) -> float:
         """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
-        now, awaited = time.monotonic(), self._runner.describe_pending_stop()
+        now = time.monotonic()
+        awaited = self._runner.describe_pending_stop()
         if self._machine.phase is Phase.JOINING and self._calls.is_joining:
             awaited = f"a round of run {self._run_id!r} ({self._calls.wait_reason()})"
         if not awaited:
@@ -390,7 +402,8 @@ class GroupLoop:
         self._step(event)
 
     def _worker_ended(self, event: WorkerEnded) -> None:
-        worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
+        worker = self._state.group.workers[local_rank_of(event.worker_id)]
+        exit_ = event.exit
         self._state.record_exit(worker.local_rank, exit_, event.at)
         status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
         self._events.status(status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text)
@@ -406,8 +419,10 @@ class GroupLoop:
         """Tell the state machine about the round, and the hang detector whether a restart is allowed."""
         snapshots = self._runner.snapshots
         with self._hangs as detector:
-            has_stepped, steps = detector.last_step is not None, detector.steps
-        is_stop_requested, drain = self._is_stop_requested, None
+            has_stepped = detector.last_step is not None
+            steps = detector.steps
+        is_stop_requested = self._is_stop_requested
+        drain = None
         if self._machine.phase is Phase.RUNNING:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
         if self._recovery:
@@ -449,7 +464,8 @@ class GroupLoop:
         self._state.was_spare |= self._rendezvous.is_spare
         if self._state.was_spare and self._console.recorder is not None:
             self._console.recorder.stands_by(is_job_running=self._rendezvous.is_spare)
-        step, snapshots = self._hangs.last_step, self._runner.snapshots
+        step = self._hangs.last_step
+        snapshots = self._runner.snapshots
         if step is not None and 0 <= step < 1 << 63 and self._machine.phase is Phase.RUNNING:
             self._has_current_mirrors = True
         else:

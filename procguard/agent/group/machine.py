@@ -369,11 +369,13 @@ class GroupMachine:
         self.observed = Observed()
         self.refusal = ""
         """Why the last round was not started, if it formed."""
-        self._plan, self._round = plan, Round(0, 0, 0, (), "", 0)
+        self._plan = plan
+        self._round = Round(0, 0, 0, (), "", 0)
         in_a_row = plan.max_restarts if plan.resets_restarts else UNLIMITED_RESTARTS
         self._budget = RestartBudget(in_a_row, reset_on_progress=True)
         self._running: set[int] = set()
-        self._is_stopped, self._was_signaled = True, False
+        self._is_stopped = True
+        self._was_signaled = False
         self._may_restart: bool | None = True
         """None while ``ReportFailure`` is pending."""
         self._outcome: Outcome | None = None
@@ -452,7 +454,8 @@ class GroupMachine:
     @property
     def restart_obstacle(self) -> str:
         """Why the group would fail if its workers were stopped now, or an empty string."""
-        plan, observed = self._plan, self.observed
+        plan = self._plan
+        observed = self.observed
         if self._round.decision is not None:
             option = "--max-restarts" if self._lacks_snapshot() else observed.reached_limit
             return f"{option} allows no further restart" if option else ""
@@ -472,7 +475,8 @@ class GroupMachine:
         """Return why the new round must not start, or an empty string."""
         if (decision := event.round.decision) is not None:
             return decision.reason if decision.ends_job else ""
-        observed, stalled = self.observed, event.stalled_restarts
+        observed = self.observed
+        stalled = event.stalled_restarts
         if 0 < self._plan.stalled_restarts <= stalled:
             step = observed.highest_step
             furthest = f"; the highest completed step is {step}" if step >= 0 else ""
@@ -512,14 +516,17 @@ class GroupMachine:
         return StartWorkers(self._round)
 
     def _begin_running(self, local_ranks: set[int]) -> None:
-        self.phase, self.state, self._is_stopped = Phase.RUNNING, WorkerState.HEALTHY, False
+        self.phase = Phase.RUNNING
+        self.state = WorkerState.HEALTHY
+        self._is_stopped = False
         self._running = local_ranks
 
     def _worker_exited(self, event: WorkerExited) -> Iterator[Effect]:
         if self.phase is not Phase.RUNNING:
             return
         if event.exit.code == UNFIT_NODE:
-            self.phase, self.state = Phase.STOPPING, WorkerState.FAILED
+            self.phase = Phase.STOPPING
+            self.state = WorkerState.FAILED
             text = f"local rank {event.local_rank} reported that it cannot run on this node"
             self._outcome = Outcome(OutcomeKind.UNFIT, text)
             yield Log(f"This node is leaving the job: {text}")
@@ -535,14 +542,16 @@ class GroupMachine:
             return
         self._running.discard(event.local_rank)
         if not self._running:
-            self.phase, self.state = Phase.FINISHED, WorkerState.SUCCEEDED
+            self.phase = Phase.FINISHED
+            self.state = WorkerState.SUCCEEDED
             yield AwaitOthers()
 
     def _round_canceled(self, event: RoundCanceled) -> Iterator[Effect]:
         if self.phase is Phase.FINISHED:
             yield ShowCancellation(event)
             yield Log(f"The workers on this node succeeded, but the round failed: {event.why}")
-            self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
+            self.phase = Phase.JOINING
+            self.state = WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.PAUSED:
             self.phase = Phase.JOINING
@@ -567,7 +576,8 @@ class GroupMachine:
     def _failed(
         self, text: str, kind: CancelKind, origin: FailureOrigin | None = None, *, may_restart: bool
     ) -> Iterator[Effect]:
-        self.phase, self._failure = Phase.STOPPING, text
+        self.phase = Phase.STOPPING
+        self._failure = text
         if not may_restart:
             self._outcome = Outcome(OutcomeKind.FAILED, text)
         elif self._lacks_snapshot():
@@ -580,7 +590,8 @@ class GroupMachine:
         yield StopWorkers(text, is_final=not may_restart, kind=kind)
 
     def _retry_cold(self, why: str) -> Iterator[Effect]:
-        self.phase, self._may_restart = Phase.STOPPING, None
+        self.phase = Phase.STOPPING
+        self._may_restart = None
         text = f"the warm restart failed ({why}), so it is retried cold"
         yield RetryCold()
         yield ShowCancellation(RoundCanceled(text, is_cold_retry=True))
@@ -588,7 +599,8 @@ class GroupMachine:
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:
         if self.phase is Phase.RUNNING:
-            self.phase, self._outcome = Phase.STOPPING, Outcome(event.ending, event.why)
+            self.phase = Phase.STOPPING
+            self._outcome = Outcome(event.ending, event.why)
             yield StopWorkers(event.why, is_final=True)
 
     def _workers_stopped(self, event: WorkersStopped) -> Iterator[Effect]:
@@ -607,7 +619,9 @@ class GroupMachine:
         elif self._may_restart:
             if self._failure:
                 yield Log(f"Restarting all workers after a failure: {self._failure}")
-            self.phase, self.state, self._failure = Phase.JOINING, WorkerState.STOPPED, ""
+            self.phase = Phase.JOINING
+            self.state = WorkerState.STOPPED
+            self._failure = ""
             yield Join()
         elif self._may_restart is not None:
             yield self._end(Outcome(OutcomeKind.FAILED, self._failure))

@@ -72,7 +72,10 @@ class WorkerMonitor:
         link: GroupLink,
         stack: ExitStack,
     ) -> None:
-        self._state, self._events, self._hangs, self._console = state, events, hangs, link.console
+        self._state = state
+        self._events = events
+        self._hangs = hangs
+        self._console = link.console
         self.hook = WorkerHook(
             stack,
             diagnose=plan.diagnosis,
@@ -163,10 +166,12 @@ class WorkerMonitor:
         Return None if ``stall`` is from an earlier round, if all workers have exited, or if a restart has
         not avoided a broken link.
         """
-        running, workers = self._state.pids, self._state.group.workers
+        running = self._state.pids
+        workers = self._state.group.workers
         if stall.round is not self._state.round or not running:
             return None
-        nodes, ends = stall.round.nodes, stall.deadlock.links if stall.deadlock else ()
+        nodes = stall.round.nodes
+        ends = stall.deadlock.links if stall.deadlock else ()
         is_repeated = stall.diagnosis.summary == self.investigator.previous_summary
         if ends and is_repeated and self._hangs.last_step is None:
             return (
@@ -199,7 +204,8 @@ class WorkerMonitor:
         killed it.
         """
         self.liveness.flush()
-        failures, hung = self._state.failures(), self._state.hung_ranks
+        failures = self._state.failures()
+        hung = self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
         self.investigator.record_exits(own, self._state.finished - hung)
 
@@ -212,7 +218,8 @@ class IdleTimeExchange:
     """
 
     def __init__(self, hangs: SharedDetector, exchange_values: ExchangeFn) -> None:
-        self._hangs, self._exchange_values = hangs, exchange_values
+        self._hangs = hangs
+        self._exchange_values = exchange_values
         self._thread = JobThread("procguard-nodes")
         self._exchanging: Future[None] | None = None
         self._next_exchange_at = 0.0
@@ -227,7 +234,8 @@ class IdleTimeExchange:
 
     def exchange(self, round_number: int) -> None:
         with self._hangs as detector:
-            (idle_s, is_requesting), still_s = detector.local_idle_s(), detector.local_still_s()
+            (idle_s, is_requesting) = detector.local_idle_s()
+            still_s = detector.local_still_s()
             startup_limit_s = detector.startup_limit_s
         note = (
             IDLE_REPORT.pack(round_number, idle_s, is_requesting)
@@ -251,7 +259,8 @@ class IdleTimeExchange:
             if len(value) >= IDLE_REPORT.size
         ]
         notes = [each for each in notes if each[0] == round_number]
-        self._should_publish, self._has_reached_server = any(each[2] for each in notes), True
+        self._should_publish = any(each[2] for each in notes)
+        self._has_reached_server = True
         if notes:
             with self._hangs as detector:
                 detector.update_global_idle_s(min(each[1] for each in notes))

@@ -74,8 +74,11 @@ class ProtectionWatch:
         snapshots: SnapshotServer,
         console: LaunchConsole,
     ) -> None:
-        self._plan, self._state, self._hook = plan, state, hook
-        self._snapshots, self._console = snapshots, console
+        self._plan = plan
+        self._state = state
+        self._hook = hook
+        self._snapshots = snapshots
+        self._console = console
         self._is_watching = bool(plan.checkpoint_dir and not plan.replicas)
         self._sources = EditedSources(hook.directory)
         self._evidence = Evidence()
@@ -125,7 +128,8 @@ class ProtectionWatch:
 
     def explain_failure(self) -> None:
         """Call once the workers of a failed attempt have exited."""
-        failures, recorder = list(self._state.failures().values()), self._console.recorder
+        failures = list(self._state.failures().values())
+        recorder = self._console.recorder
         if self._plan.replicas or self._has_explained or self._snapshots.has_begun_resume or not failures:
             return
         first = root_cause(failures)

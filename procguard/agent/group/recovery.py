@@ -78,9 +78,11 @@ class Recovery:
 
     def observe(self) -> None:
         """Call before each event."""
-        now, report = time.monotonic(), self._report
+        now = time.monotonic()
+        report = self._report
         with self._hangs as detector:
-            step, steps = detector.last_step, detector.steps
+            step = detector.last_step
+            steps = detector.steps
             report = report._replace(has_timers=steps.has_timers, has_renewed_timer=steps.has_renewed_timer)
         if step is not None and step >= 0 and step != report.last_step:
             self._first_step_at = min(self._first_step_at, now)
@@ -120,7 +122,8 @@ class Recovery:
 
     def final_report(self) -> AttemptReport:
         self.observe()
-        recorder, gradients = self._console.recorder, self._snapshots.nan_gradients.copy()
+        recorder = self._console.recorder
+        gradients = self._snapshots.nan_gradients.copy()
         self._report = self._report._replace(
             ran_s=time.monotonic() - self._began_at,
             earlier_launches_s=recorder.earlier_launches_s if recorder else 0.0,

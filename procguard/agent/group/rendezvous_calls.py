@@ -42,8 +42,12 @@ class RendezvousCalls:
         events: EventLines,
         checks: NodeChecks | None = None,
     ) -> None:
-        self._checks, self._has_failed = checks, False
-        self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
+        self._checks = checks
+        self._has_failed = False
+        self._rendezvous = rendezvous
+        self._readiness = readiness
+        self._post = post
+        self._events = events
         self._planned = rendezvous if isinstance(rendezvous, PlannedRestarts) else None
         self._lighthouse = rendezvous if isinstance(rendezvous, LighthouseRendezvous) else None
         self._find_origin: Callable[[], FailureOrigin | None] = lambda: None

@@ -49,8 +49,12 @@ class WorkerRunner:
         post: Callable[[object], None],
         stack: ExitStack,
     ) -> None:
-        self._plan, self._state, self.preparation = plan, state, preparation
-        self._events, self._post, link = events, post, preparation.link
+        self._plan = plan
+        self._state = state
+        self.preparation = preparation
+        self._events = events
+        self._post = post
+        link = preparation.link
         # Holds the workers' in-memory checkpoints, so it must outlive the workers
         self.snapshots = SnapshotKeeper(plan.shutdown_timeout)
         stack.callback(self._close_snapshots)
@@ -69,7 +73,8 @@ class WorkerRunner:
         self._killed_at = inf
 
     def _close_snapshots(self) -> None:
-        snapshots, console = self.snapshots, self.preparation.link.console
+        snapshots = self.snapshots
+        console = self.preparation.link.console
         newest = snapshots.newest_snapshot()
         snapshots.close()
         if snapshots.relaunch_step is not None and snapshots.training is not None:
@@ -79,7 +84,8 @@ class WorkerRunner:
 
     def use_standby(self, standby: Standby | None, preload: tuple[str, ...], stack: ExitStack) -> None:
         """Fork the workers from a process that has imported their packages. A spare already has one."""
-        spec, environment = self._state.group.spec, self.preparation.link.environment
+        spec = self._state.group.spec
+        environment = self.preparation.link.environment
         command = () if callable(spec.entrypoint) else tuple(map(str, (spec.entrypoint, *spec.args)))
         standby = standby or Standby(
             command, preload, environment, is_default=self._plan.warm_restart is None
@@ -94,7 +100,8 @@ class WorkerRunner:
         If the local world size has changed or the ``WorkerSpec`` has a ``rdzv_handler``, the workers are
         terminated instead. The result is empty if no worker was adopted.
         """
-        spec, round_ = self._state.group.spec, record.round
+        spec = self._state.group.spec
+        round_ = record.round
         size = round_.nodes[round_.group_rank].local_world_size
         running = frozenset(range(size)) - record.finished
         adopted = self.workers.adopt(running)
@@ -128,7 +135,8 @@ class WorkerRunner:
             rendezvous_env = {}
         variables = {SIGNALS_VARIABLE: self._plan.signals_to_handle, **rendezvous_env, **monitor_env}
         variables |= self.snapshots.environment
-        workers, files = self._state.group.workers, self._state.files
+        workers = self._state.group.workers
+        files = self._state.files
         try:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
             decision = self._state.round.decision or Decision()
@@ -157,7 +165,8 @@ class WorkerRunner:
             timeout_s = self._plan.shutdown_timeout
         if stop.awaits_step:
             timeout_s = max(self._plan.shutdown_timeout, DRAIN_TIMEOUT_S)
-        self._stop, now = stop, time.monotonic()
+        self._stop = stop
+        now = time.monotonic()
         if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
             self._kill_at = now + timeout_s
         self._killed_at = min(self._killed_at, now + timeout_s)

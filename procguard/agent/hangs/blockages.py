@@ -84,7 +84,8 @@ def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
 
 def is_in_cycle(start: Blockage, blockages: Sequence[Blockage]) -> bool:
     """Whether ``start`` is part of a deadlock, that is, a cycle of ranks that wait for each other."""
-    awaited, remaining = set(start.absent), [blockage for blockage in blockages if blockage is not start]
+    awaited = set(start.absent)
+    remaining = [blockage for blockage in blockages if blockage is not start]
     while reached := [blockage for blockage in remaining if blockage.present & awaited]:
         remaining = [blockage for blockage in remaining if not blockage.present & awaited]
         awaited.update(*(blockage.absent for blockage in reached))

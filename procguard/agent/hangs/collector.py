@@ -26,7 +26,8 @@ from procguard.wire.rendezvous_messages import FailureOrigin
 
 OTHER_NODES_TIMEOUT_S = 8.0
 """How long a diagnosis waits for the other nodes' rank states. Restarts do not wait for a diagnosis."""
-MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
 PROBES_MAX = 32
 TRACEBACK_CHARS_MAX = 8_000
 
@@ -53,7 +54,8 @@ class Collector:
     ) -> None:
         self.round = round_
         self.broken_links: BrokenLinks | None = None
-        self._hook, self._exchange_values = hook, exchange_values if len(round_.nodes) > 1 else None
+        self._hook = hook
+        self._exchange_values = exchange_values if len(round_.nodes) > 1 else None
         self._empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
         """For each local rank, a state with only the global rank and the host set."""
         self._world_size = sum(node.local_world_size for node in round_.nodes)
@@ -86,7 +88,8 @@ class Collector:
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
         with self._lock:
             if not self._is_stopping:
-                self._states, self._is_progress_overdue = states, True
+                self._states = states
+                self._is_progress_overdue = True
         return states
 
     def discard_captured(self) -> bool:
@@ -94,7 +97,8 @@ class Collector:
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
-            self._states, self._is_progress_overdue = {}, False
+            self._states = {}
+            self._is_progress_overdue = False
             return True
 
     def capture_before_stop(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
@@ -105,7 +109,8 @@ class Collector:
         """
         if self._is_stopping:
             return
-        self._is_stopping, self._stopped_for_hang = True, is_stalled
+        self._is_stopping = True
+        self._stopped_for_hang = is_stalled
         fresh = self._query({rank: pid for rank, pid in pids.items() if not self._was_waiting(rank)}, True)
         with self._lock:
             self._states = {
@@ -132,7 +137,9 @@ class Collector:
                 )
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=local_rank in succeeded)
         with self._lock:
-            self._states, self._is_stopping, self._is_final = states, True, True
+            self._states = states
+            self._is_stopping = True
+            self._is_final = True
 
     def diagnose(
         self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
@@ -142,7 +149,8 @@ class Collector:
         With ``wait``, block until every node has reported, ``OTHER_NODES_TIMEOUT_S`` elapses, or
         ``should_stop_waiting()`` returns True.
         """
-        is_final, pause_s = self._is_final, MIN_BACKOFF_S
+        is_final = self._is_final
+        pause_s = MIN_BACKOFF_S
         deadline = time.monotonic() + (OTHER_NODES_TIMEOUT_S if wait else 0.0)
         notes: list[NodeReport] = []
         while (latest := self._exchange()) is not None:

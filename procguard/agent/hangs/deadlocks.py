@@ -19,9 +19,11 @@ from procguard.agent.hangs.root_cause import diagnose
 from procguard.agent.hangs.wording import grouped_stacks, join_truncated, ranks_and_host
 from procguard.agent.spec import Diagnosis
 
-QUIET_S_MIN, HOLD_S_MIN = 4.0, 15.0
+QUIET_S_MIN = 4.0
+HOLD_S_MIN = 15.0
 """When the nodes begin to collect evidence, and how long it must then stay the same."""
-QUIET_STEPS, HOLD_STEPS = 1.1, 1.0
+QUIET_STEPS = 1.1
+HOLD_STEPS = 1.0
 """The same two times for slow steps, in step times."""
 GAP_S_MAX = 8.0
 """A node that has not reported for this long may have been suspended, so the evidence starts over."""
@@ -81,7 +83,8 @@ class DeadlockMachine:
     """Follows one round."""
 
     def __init__(self, nodes: int, world_size: int) -> None:
-        self._nodes, self._world_size = nodes, world_size
+        self._nodes = nodes
+        self._world_size = world_size
         self._serials: dict[int, int] = {}
         self._evidence: object = None
         self._held_since = self._observed_at = -inf
@@ -100,7 +103,8 @@ class DeadlockMachine:
         self._serials = {index: node.serial for index, node in nodes.items()}
         evidence = cause, links, {rank: _position(each) for rank, each in samples.items()}
         if evidence != self._evidence or now - self._observed_at > GAP_S_MAX:
-            self._evidence, self._held_since = evidence, now
+            self._evidence = evidence
+            self._held_since = now
         self._observed_at = now
         if now - self._held_since < max(HOLD_S_MIN, HOLD_STEPS * step_s):
             return None

@@ -23,7 +23,8 @@ from procguard.system.progress import GAP_FACTOR, WARMUP_STEPS, Signal, StepTime
 from procguard.wire.progress_messages import Report
 
 MIN_AUTO_TIMEOUT_S = 60.0
-MIN_OBSERVED_STEPS, MIN_OBSERVED_TIME_FACTOR = 100, 10.0
+MIN_OBSERVED_STEPS = 100
+MIN_OBSERVED_TIME_FACTOR = 10.0
 """An automatic timeout only triggers restarts once enough training has been observed.
 
 For example, a 60 s timeout requires at least 100 steps and 600 s of training.
@@ -76,21 +77,29 @@ class HangDetector:
         self._fixed_timeout_s = float(timeout) if timeout and timeout != "auto" else 0.0
         self.interval_s = min(1.0, (self._fixed_timeout_s or MIN_AUTO_TIMEOUT_S) / 20)
         self.restart_obstacle = ""
-        self._limit, self._now, self._suspensions = HangLimit(), now, SuspensionDetector(now, inf)
-        self.steps, self._pace = Steps(allow_rollback=allow_rollback), StepTimeEstimator()
+        self._limit = HangLimit()
+        self._now = now
+        self._suspensions = SuspensionDetector(now, inf)
+        self.steps = Steps(allow_rollback=allow_rollback)
+        self._pace = StepTimeEstimator()
         self._reporting_ranks: set[int] = set()
         self._was_timed_by_collectives = False
         """Whether progress has been measured by collectives because the script sent no reports."""
         self._startup_s = 0.0
         """The longest time that any round has taken to make its first progress."""
-        self._timed_out_step, self._retry_timeout_s = -inf, 0.0
+        self._timed_out_step = -inf
+        self._retry_timeout_s = 0.0
         """A step that timed out may have been merely slow, so its retry gets a longer automatic timeout."""
         self._has_manager = False
         self._begin(now, expects_reports=False)
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
-        self._watchdog, self._other_nodes, self._began_at = Watchdog(now), Watchdog(now), now
-        self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
+        self._watchdog = Watchdog(now)
+        self._other_nodes = Watchdog(now)
+        self._began_at = now
+        self._expects_reports = expects_reports
+        self._is_starting = True
+        self._count = 0
         self._moved_at = self._others_moved_at = self._active_at = now
         self._positions: object = None
         self._activity: Activity | None = None
@@ -99,7 +108,9 @@ class HangDetector:
         self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
         self._in_groups: set[int] = set()
-        self._restart_after_s, self._is_left_behind, self._has_warned = 0.0, False, False
+        self._restart_after_s = 0.0
+        self._is_left_behind = False
+        self._has_warned = False
         self._alert: ProgressAlert | None = None
         self._unarmed_reason = "the timeout starts at the first step or collective"
         if expects_reports or self._was_timed_by_collectives:
@@ -138,7 +149,8 @@ class HangDetector:
         return idle_s if self._count and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
-        now, pid = self._now, report.pid
+        now = self._now
+        pid = report.pid
         if report.is_left_behind:
             self._is_left_behind = not self._watchdog.is_waiting
             for healer in [each.pid for each in self._latest.values() if each.is_healing]:
@@ -161,9 +173,12 @@ class HangDetector:
                 self._limit.record_startup(now - self._began_at)
             self._limit.step_completed(report.step, now)
         if report.restart_timeout_s is not None:
-            self._restart_after_s, self._has_manager = report.restart_timeout_s, True
+            self._restart_after_s = report.restart_timeout_s
+            self._has_manager = True
             if not self._expects_reports:  # earlier collectives were part of startup, not training
-                self._expects_reports, self._is_starting, self._was_timed_by_collectives = True, True, False
+                self._expects_reports = True
+                self._is_starting = True
+                self._was_timed_by_collectives = False
                 self._disarm("the timeout starts at the first step")
         if report.step is not None or report.progress:
             self._reporters.add(report.pid)
@@ -279,18 +294,19 @@ class HangDetector:
 
         ``reports_collectives`` returns whether the process with a given PID still reports its collectives.
         """
-        now, alert = self._now, self._alert
-        idle_s, timeout_s, no_restart_reason = (
-            self._idle_s(now),
-            self._timeout_s(),
-            self._no_restart_reason(),
-        )
+        now = self._now
+        alert = self._alert
+        idle_s = self._idle_s(now)
+        timeout_s = self._timeout_s()
+        no_restart_reason = self._no_restart_reason()
         if self._is_left_behind and no_restart_reason and self._restart_after_s:
             with_child_s = max(0.0, idle_s - (now - self._child_seen_at))
-            timeout_s, no_restart_reason = self._restart_after_s + with_child_s, ""
+            timeout_s = self._restart_after_s + with_child_s
+            no_restart_reason = ""
         restart_in_s = None
         if (limit_s := self._still_limit_s()) and idle_s > min(timeout_s, limit_s) / 4:
-            timeout_s, obstacle = min(timeout_s, limit_s / 2), self.restart_obstacle
+            timeout_s = min(timeout_s, limit_s / 2)
+            obstacle = self.restart_obstacle
             still_s = min(idle_s, now - max(self._moved_at, self._others_moved_at))
             self._limit.observe(still_s)
             no_restart_reason = obstacle or no_restart_reason
@@ -300,7 +316,8 @@ class HangDetector:
             return self._alert
         expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
         if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
-            self._has_warned, self._alert = True, None
+            self._has_warned = True
+            self._alert = None
             because = no_restart_reason or f"it has {timeout_s - idle_s:.0f} s left to return"
             return ProgressAlert(self.describe(idle_s), False, because)
         if idle_s < STACK_DUMP_FRACTION * timeout_s:
@@ -322,7 +339,8 @@ class HangDetector:
         if is_restarting:
             self._startup_s = max(self._startup_s, now - self._began_at)
         elif not no_restart_reason:
-            self._timed_out_step, self._retry_timeout_s = self._current_step(), GAP_FACTOR * idle_s
+            self._timed_out_step = self._current_step()
+            self._retry_timeout_s = GAP_FACTOR * idle_s
         self._alert = ProgressAlert(
             why, False, no_restart_reason, expects_progress, restart_in_s, self._activity
         )
@@ -348,7 +366,8 @@ class HangDetector:
         if should_arm and self._is_starting:
             self._is_starting, self._startup_s = False, max(self._startup_s, now - self._began_at)
         self._watchdog.step(Signal.ARM if should_arm else Signal.PROGRESS, now)
-        self._count, self._alert = self._count + is_step, None
+        self._count = self._count + is_step
+        self._alert = None
         if should_arm and self._current_step() > self._timed_out_step:
             self._retry_timeout_s = 0.0
 

@@ -61,8 +61,12 @@ class Investigator:
         post: Callable[[Hang | Stall | Diagnosis], None],
         record: Callable[..., None],
     ) -> None:
-        self._hook, self._hangs, self._exchange_values, self._host = hook, hangs, exchange_values, host
-        self._post, self._record = post, record
+        self._hook = hook
+        self._hangs = hangs
+        self._exchange_values = exchange_values
+        self._host = host
+        self._post = post
+        self._record = record
         self._collector: Collector | None = None
         self._has_failed = False
         self._stall_diagnosis: Future[None] | None = None
@@ -76,7 +80,8 @@ class Investigator:
 
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting evidence for a new round. If the previous round failed, log the cause."""
-        previous, self._previous_cause = self._collector, None
+        previous = self._collector
+        self._previous_cause = None
         self.previous_summary = ""
         # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
@@ -93,7 +98,8 @@ class Investigator:
             return
         is_sampling = self._sampling is not None and not self._sampling.done()
         with self._hangs as detector:
-            had_alert, is_on = detector.has_active_alert, self._hook.diagnosis_enabled or detector.is_enforced
+            had_alert = detector.has_active_alert
+            is_on = self._hook.diagnosis_enabled or detector.is_enforced
             late = detector.check(self._hook.is_running_in) if is_on else None
             wants_sample = not (late or is_sampling) and detector.wants_positions()
         if not had_alert and collector.discard_captured():
@@ -135,7 +141,8 @@ class Investigator:
 
     def lacks_culprit(self) -> bool:
         """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds."""
-        earlier, collector = self._previous_cause, self._collector
+        earlier = self._previous_cause
+        collector = self._collector
         if not (earlier and collector and futures.wait([earlier], OTHER_NODES_TIMEOUT_S).done):
             return False
         if self._had_culprit:

@@ -54,7 +54,8 @@ class HangLimit:
     def record_startup(self, seconds: float) -> None:
         """Record how long this round's workers took to complete their first step."""
         self._startup_s = max(self._startup_s, seconds)
-        self._is_starting, self.startup_limit_s = False, 0.0
+        self._is_starting = False
+        self.startup_limit_s = 0.0
 
     def adopt_startup_limit(self, limit_s: float) -> None:
         """Use another node's startup limit if it is longer. A node that has just joined has none."""
@@ -64,7 +65,8 @@ class HangLimit:
     def set_timeout(self, pid: int, timeout_s: float) -> None:
         if timeout_s > 0:
             self._timeouts_s[pid] = self._last_timeout_s = timeout_s
-            self._is_starting, self.startup_limit_s = False, 0.0
+            self._is_starting = False
+            self.startup_limit_s = 0.0
         else:
             self._timeouts_s.pop(pid, None)
 
@@ -77,14 +79,17 @@ class HangLimit:
     def step_completed(self, step: int, now: float) -> None:
         if self._retry_limit_s:  # the restart may have interrupted a slow operation, which will recur
             self._survived_s = max(self._survived_s, self._longest_s)
-        self._step, self._longest_s, self._expiring_s = step, 0.0, 0.0
+        self._step = step
+        self._longest_s = 0.0
+        self._expiring_s = 0.0
         if step > self._stopped_step:
             self._passed_at = min(self._passed_at, now + PASSED_S)
         if now >= self._passed_at:
             self._retry_limit_s = 0.0
 
     def begin_round(self, *, is_one_world: bool = False) -> None:
-        self._is_starting, self.startup_limit_s = is_one_world, 0.0
+        self._is_starting = is_one_world
+        self.startup_limit_s = 0.0
         if self._last_timeout_s:
             self.adopt_startup_limit(max(LIMIT_S_MIN, self._last_timeout_s) + self._startup_s)
         if self._expiring_s:
@@ -92,4 +97,7 @@ class HangLimit:
                 2 * self._expiring_s,
                 max(self._step, self._stopped_step),
             )
-        self._timeouts_s, self._longest_s, self._expiring_s, self._passed_at = {}, 0.0, 0.0, inf
+        self._timeouts_s = {}
+        self._longest_s = 0.0
+        self._expiring_s = 0.0
+        self._passed_at = inf

@@ -37,7 +37,8 @@ from procguard.wire.progress_messages import PIPE_VARIABLE, VARIABLE, parse
 
 _log = logging.getLogger(__name__)
 
-ENABLED_VARIABLE, FILE_VARIABLE = "TORCHELASTIC_ENABLE_FILE_TIMER", "TORCHELASTIC_TIMER_FILE"
+ENABLED_VARIABLE = "TORCHELASTIC_ENABLE_FILE_TIMER"
+FILE_VARIABLE = "TORCHELASTIC_TIMER_FILE"
 READ_BYTES = 1 << 16
 FLUSH_TIMEOUT_S = 1.0
 
@@ -67,8 +68,10 @@ class SharedDetector:
         allow_rollback: bool = False,
     ) -> None:
         self._detector = HangDetector(timeout, clock(), allow_rollback=allow_rollback)
-        self._clock, self._lock = clock, threading.Lock()
-        self.interval_s, self.is_enforced = self._detector.interval_s, self._detector.is_enforced
+        self._clock = clock
+        self._lock = threading.Lock()
+        self.interval_s = self._detector.interval_s
+        self.is_enforced = self._detector.is_enforced
 
     def __enter__(self) -> HangDetector:
         self._lock.acquire()
@@ -110,9 +113,12 @@ class Liveness:
         on_hang: Callable[[Hang], None],
         stack: ExitStack,
     ) -> None:
-        self._hangs, self._on_hang = hangs, on_hang
+        self._hangs = hangs
+        self._on_hang = on_hang
         self._stuck = StuckWorkers.from_environment(environment, stuck_timeout_s)
-        self._timers, self._next_timer_in_s, self._partial_line = Timers(), inf, b""
+        self._timers = Timers()
+        self._next_timer_in_s = inf
+        self._partial_line = b""
         self._responsive_at = self._poll_at = time.monotonic()
         self._suspensions = SuspensionDetector(self._responsive_at, 2.0)
         self._loop: EventLoop | None = None

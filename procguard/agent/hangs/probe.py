@@ -41,7 +41,8 @@ from procguard.system.text import abridge
 ANSWER_TIMEOUT_S = 2.0
 EXIT_GRACE_S = 1.0
 """How long a process may take to exit before it is considered stuck and its stack is dumped."""
-CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
+CHILDREN_MAX = 64
+CHILDREN_TIMEOUT_S = 2.0
 ERROR_CHARS_MAX = 1_000
 _PROC_STATE_TEXT = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
 _DATA_LOADER = "/torch/utils/data/"
@@ -52,7 +53,8 @@ _PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/
 _WAITS_FOR_RESULT = re.compile(r"/multiprocessing/(pool|queues)\.py")
 _WAITS_IN_KERNEL = re.compile(r"do_wait|pipe_(read|wait)")
 _WAITS_FOR_TASK = re.compile(rb"futex|pipe_(read|wait)")
-CPU_SAMPLE_S, BUSY_FRACTION = 0.1, 0.25
+CPU_SAMPLE_S = 0.1
+BUSY_FRACTION = 0.25
 
 
 def live_state(
@@ -108,13 +110,15 @@ def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
     """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``."""
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
-        chain, when = list(_with_remote_frames(exception.pop("chain"))), exception["when"]
+        chain = list(_with_remote_frames(exception.pop("chain")))
+        when = exception["when"]
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
         if lost is not None:  # exceptions raised after a communication error are only side effects
             if has_stopped or (when == "recently" and fields.get("has_left")):
                 fields.update(chain[lost], helpers=())
-            chain, when = chain[:lost], "now" if when == "uncaught" else when
+            chain = chain[:lost]
+            when = "now" if when == "uncaught" else when
         elif when == "uncaught" and chain:
             fields.update(chain[-1])
             chain = []
@@ -132,7 +136,8 @@ def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]
             remote = stacks.parse_traceback(error)
             continue
         if _FROM_DATA_LOADER.match(error):
-            remote, kind = stacks.parse_traceback(error), error.partition(":")[0]
+            remote = stacks.parse_traceback(error)
+            kind = error.partition(":")[0]
             originals = re.findall(rf"^(?:\w+\.)*({kind}: .*)", error, re.MULTILINE)
             error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
         yield {**link, "error": abridge(error, ERROR_CHARS_MAX), "stack": [*link["stack"], *remote]}
@@ -149,7 +154,8 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
     """Return the state of one process, or None if it has exited."""
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
-    file, threads = path.with_suffix(".stacks"), {}
+    file = path.with_suffix(".stacks")
+    threads = {}
     # Do not query a process that has saved its final state: the hook's thread may already have exited.
     if state := _load_saved_state(path, empty_state):
         with suppress(OSError):

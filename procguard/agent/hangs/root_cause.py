@@ -193,7 +193,8 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
         # If only one rank recorded this call, and the call is unlike that rank's earlier ones, blame that
         # rank.
         rank, *more = variants[usual]
-        call, group = by_rank[rank], (states[rank].groups or {})[name]
+        call = by_rank[rank]
+        group = (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual
         # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
         # already be in its next collective.

@@ -37,7 +37,8 @@ class Steps:
         self.first = self.first if self.last else step
         self.last[pid] = step
         if step > self.high_water_mark:
-            self.high_water_mark, self._has_advanced = step, True
+            self.high_water_mark = step
+            self._has_advanced = True
         return is_new
 
     def timer_set(self, pid: int) -> bool:
@@ -66,7 +67,8 @@ class Steps:
 
         ``ranks`` maps the PIDs of the round's workers to their global ranks.
         """
-        has_failed_again, self._restart_count = restart_count > self._restart_count > 0, restart_count
+        has_failed_again = restart_count > self._restart_count > 0
+        self._restart_count = restart_count
         self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._pids_with_timers} if pid in ranks}
         if self._has_advanced:
             self._stalled_count = 0
@@ -74,6 +76,8 @@ class Steps:
             self._stalled_count += 1
         if self._allow_rollback:
             self.high_water_mark = max(self.last.values(), default=self.high_water_mark)
-        self.last, self._pids_with_timers, self._has_advanced = {}, set(), False
+        self.last = {}
+        self._pids_with_timers = set()
+        self._has_advanced = False
         self.has_renewed_timer = False
         return self._stalled_count

@@ -41,7 +41,8 @@ class Windows:
     """The samples of one rank in one round."""
 
     def __init__(self, rank: int, host: str) -> None:
-        self._rank, self._host = rank, host
+        self._rank = rank
+        self._host = host
         self._windows: deque[tuple[int, float]] = deque(maxlen=HORIZONS[-1])
 
     def add(self, samples: int, waiting: int) -> None:
@@ -90,7 +91,8 @@ class StragglerMachine:
         """Call at the end of each window, with all ranks' loads. Return a line for each new straggler."""
         self._window_times.append(window_s)
         by_name = {f"rank {load.rank} on {load.host}": load for load in loads}
-        found, lines = self._find(by_name), []
+        found = self._find(by_name)
+        lines = []
         added_s = 0.0
         for name, (cost, windows) in found.items():
             if name not in self._accounts:

@@ -38,7 +38,8 @@ from procguard.wire.messages import DATA_BYTES_MAX, clipped
 PERIOD_S_MAX = 3.0
 PERIOD_PER_QUIET_S = 0.02
 """The longer the workers have been quiet, as in an evaluation, the less often they are sampled."""
-PERIOD_S_PER_NODE, WINDOW_S_PER_NODE = 0.02, 0.1
+PERIOD_S_PER_NODE = 0.02
+WINDOW_S_PER_NODE = 0.1
 """Every node receives every note, so a large job exchanges them less often."""
 
 
@@ -68,16 +69,19 @@ class _RoundWatch:
         round_: Round,
         empty_states: Mapping[int, RankState],
     ) -> None:
-        self.round, self.links = round_, LinkProbe()
+        self.round = round_
+        self.links = LinkProbe()
         self.world_size = sum(node.local_world_size for node in round_.nodes)
-        self._hook, self._empty_states = hook, empty_states
+        self._hook = hook
+        self._empty_states = empty_states
         self._exchange_values = exchange_values if len(round_.nodes) > 1 else None
         self._machine = DeadlockMachine(len(round_.nodes), self.world_size)
         self._windows = {rank: Windows(each.rank, each.host) for rank, each in empty_states.items()}
         self._window_step: int | None = None
         self._window_began_at = time.monotonic()
         self._notes: dict[int, _Note] = {}
-        self._serial, self._is_sampling = 0, False
+        self._serial = 0
+        self._is_sampling = False
         self.awaited: Awaited | None = None
 
     def look_for_deadlock(self, pids: Mapping[int, int], step_s: float) -> Deadlock | None:
@@ -93,7 +97,8 @@ class _RoundWatch:
         connections = [each for _, own in found for each in own]
         others = {node: note.endpoints for node, note in self._notes.items()}
         unreachable = self.links.probe(self.links.describe(connections), others)
-        self._serial, self._is_sampling = self._serial + 1, True
+        self._serial = self._serial + 1
+        self._is_sampling = True
         sample = NodeSample(self._serial, tuple(each for each, _ in found), unreachable)
         self._exchange(sample, self.links.describe(connections))  # the probe may have opened a port
         samples = {node: note.sample for node, note in self._notes.items() if note.sample}
@@ -121,7 +126,8 @@ class _RoundWatch:
         is_first = self._window_step is None  # the first request makes the workers begin to sample
         if step == self._window_step or (window_s < shortest_s and not is_first):
             return None
-        self._window_step, self._window_began_at = step, time.monotonic()
+        self._window_step = step
+        self._window_began_at = time.monotonic()
         for rank, windows in self._windows.items():
             windows.add(*sampling.take_wait_counts(self._hook, rank))
         if is_first:
@@ -155,8 +161,11 @@ class WorldWatch:
         on_stall: Callable[[Stall], None],
         on_straggling: Callable[[Straggling], None],
     ) -> None:
-        self._hook, self._hangs, self._exchange_values = hook, hangs, exchange_values
-        self._on_stall, self._on_straggling = on_stall, on_straggling
+        self._hook = hook
+        self._hangs = hangs
+        self._exchange_values = exchange_values
+        self._on_stall = on_stall
+        self._on_straggling = on_straggling
         self._stragglers = StragglerMachine()
         self._watch: _RoundWatch | None = None
         self._thread = JobThread("procguard-world")
@@ -171,7 +180,8 @@ class WorldWatch:
 
     def check(self, pids: Mapping[int, int]) -> None:
         """Call this regularly while the round is active."""
-        watch, now = self._watch, time.monotonic()
+        watch = self._watch
+        now = time.monotonic()
         is_busy = self._running is not None and not self._running.done()
         if watch is None or watch.world_size < 2 or is_busy or now < self._next_at:
             return

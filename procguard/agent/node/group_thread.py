@@ -53,7 +53,8 @@ class GroupThread:
         on_end: Callable[[GroupEnded], None],
         previous: GroupThread | None = None,
     ) -> None:
-        self.link, self._on_end = link, on_end
+        self.link = link
+        self._on_end = on_end
         self._thread = threading.Thread(
             target=self._run, args=(run, previous), name=f"procguard-replica-{link.replica}", daemon=True
         )
@@ -80,7 +81,9 @@ class GroupThread:
         if previous is not None:
             previous._thread.join()
         log_prefix.set(line_prefix(self.link.replica))
-        console, code, text = self.link.console, FAILED, ""
+        console = self.link.console
+        code = FAILED
+        text = ""
         try:
             run()
             code = DONE

@@ -101,7 +101,8 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
             standbys: list[Standby] = []
             ignored: set[int] = set()
             with _interruptible(plan, ignored.add) as pause:
-                address, name = hosting.wait_until_joined(pause_unless_late), hosting.state.job
+                address = hosting.wait_until_joined(pause_unless_late)
+                name = hosting.state.job
                 if hosting.is_open_to_network and console.recorder is None:
                     console.remark(OPEN_TO_ALL)
                 connect = partial(ZmqMemberTransport, address.host, address.port, hosting.keys)
@@ -134,7 +135,8 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
 
 def _wait_for_rank(hosting: HostingThread, pause: Pause, on_spare: Callable[[], None]) -> int | None:
     """Return this node's rank once it has one, or None if the job ends first."""
-    state, log_at = hosting.state, time.monotonic() + CLAIMS_S + 1
+    state = hosting.state
+    log_at = time.monotonic() + CLAIMS_S + 1
     has_logged = False
     while (rank := state.rank) is None:
         hosting.check()
@@ -193,7 +195,8 @@ def _exit_as_spare(
         _log.warning("The other nodes were stopped at step %d, so this spare resumes the job", outcome.step)
         raise _JoinAgain
     console.open(f"The job has {outcome.outcome.name.lower()} at step {outcome.step}")
-    console.step, console.is_stopped = outcome.step, outcome.outcome is JobOutcome.STOPPED
+    console.step = outcome.step
+    console.is_stopped = outcome.outcome is JobOutcome.STOPPED
     if code != DONE and outcome.outcome is JobOutcome.FINISHED:
         _log.warning("%s", unsaved_warning(outcome, is_named_launch=plan.is_named_launch).text)
     return code

@@ -65,7 +65,9 @@ class NodeLoop:
         stack: ExitStack,
         standbys: Sequence[Standby] = (),
     ) -> None:
-        self._plan, self._console, self._lighthouse = plan, console, lighthouse
+        self._plan = plan
+        self._console = console
+        self._lighthouse = lighthouse
         self._stop_signals, self._forwarded_signals = handled_signals(plan)
         self._is_stopping = False
         self._running: set[str] = set()
@@ -113,7 +115,8 @@ class NodeLoop:
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
 
     def _finish(self, effect: machine.Exit) -> int:
-        self._console.step, self._console.has_left = self._machine.final_step, effect.has_left
+        self._console.step = self._machine.final_step
+        self._console.has_left = effect.has_left
         self._console.is_stopped |= effect.code == STOPPED
         steps = [thread.link.console.relaunch_step for thread in self._threads.values()]
         if steps and None not in steps:  # one replica's checkpoint serves them all
@@ -212,7 +215,8 @@ class NodeLoop:
             self._threads[effect.group].stop(signal.SIGHUP)
 
     def _start(self, name: str, placement: GroupPlacement) -> None:
-        plan, departure_file = self._plan, self._departure_file(name)
+        plan = self._plan
+        departure_file = self._departure_file(name)
         variables = group_variables(plan, placement, self._lighthouse, os.environ)
         link = GroupLink(
             name,
@@ -225,7 +229,8 @@ class NodeLoop:
             plan.gpus.index(placement.gpus[0]) if placement.gpus else 0,
         )
         self.links[name] = link
-        own_plan, standby = group_plan(plan, placement, self._lighthouse), self._standbys.pop(name, None)
+        own_plan = group_plan(plan, placement, self._lighthouse)
+        standby = self._standbys.pop(name, None)
         run = partial(run_group, own_plan, link, standby)
         self._threads[name] = GroupThread(link, run, self._inbox.put, self._threads.get(name))
         self._running.add(name)

@@ -56,7 +56,8 @@ from procguard.wire.outcome_messages import (
     OutcomeView,
 )
 
-SINGLE_NODE_TIMEOUT_S, MULTI_NODE_TIMEOUT_S = 5.0, 60.0
+SINGLE_NODE_TIMEOUT_S = 5.0
+MULTI_NODE_TIMEOUT_S = 60.0
 """How long to wait for a lighthouse reply before determining the job's outcome locally.
 
 Multi-node jobs wait longer, because only the lighthouse knows the state of the other nodes.
@@ -180,8 +181,10 @@ class NodeMachine:
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
         """Call this after passing the agent's last status to ``observe``."""
         group = self._groups[name]
-        group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
-        group.exit_code, group.exit_text = exit_code, text
+        group.was_stopped = group.state is _State.STOPPING
+        group.state = _State.EXITED
+        group.exit_code = exit_code
+        group.exit_text = text
         group.finish = None if exit_code == DONE else group.finish
         self._serial += 1
 
@@ -206,7 +209,8 @@ class NodeMachine:
             self._last_known = known._replace(record=outcome)
 
     def report(self) -> LaunchReport:
-        plan, known = self._plan, self._last_known
+        plan = self._plan
+        known = self._last_known
         return LaunchReport(
             plan.run_id,
             plan.launch_id,
@@ -312,7 +316,8 @@ class NodeMachine:
         limit_s = SINGLE_NODE_TIMEOUT_S if self._plan.max_nodes == 1 else MULTI_NODE_TIMEOUT_S
         if now - self._received_at < limit_s:
             return self._status if self._status and self._status.serial == self._serial else None
-        record, groups = JobRecord(), self.report().groups
+        record = JobRecord()
+        groups = self.report().groups
         record.replicas = self._plan.replicas
         if self._last_known is not None and self._last_known.record is not None:
             record.restore(self._last_known.record)
@@ -339,7 +344,8 @@ class NodeMachine:
             if self._plan.max_nodes == 1 or self._last_known is not None:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
-            group.state, group.kill_at = _State.STOPPING, now + self.stop_timeout_s
+            group.state = _State.STOPPING
+            group.kill_at = now + self.stop_timeout_s
             yield Log(f"Stopping replica {name}: the job has ended without it")
             yield StopAgent(name)
         elif group.state is _State.ON_HOLD and view is not None and _should_resume(view, group):
@@ -377,7 +383,8 @@ class NodeMachine:
 
     def _start(self, name: str, group: _Group) -> Effect:
         group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1
-        group.exit_code, group.was_stopped = DONE, False
+        group.exit_code = DONE
+        group.was_stopped = False
         self._serial += 1
         return StartAgent(name)
 
@@ -386,7 +393,8 @@ class NodeMachine:
         self._serial += 1
 
     def _report(self, name: str, group: _Group) -> GroupReport:
-        status, has_ended = group.status, group.state in (_State.DONE, _State.ON_HOLD) and group.starts > 0
+        status = group.status
+        has_ended = group.state in (_State.DONE, _State.ON_HOLD) and group.starts > 0
         is_restart = status.attempt > 1 or group.starts > 1
         exit_code = group.exit_code if has_ended else None
         is_signaled = self._signal is not None or self.has_forwarded_signal

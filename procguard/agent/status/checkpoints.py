@@ -36,7 +36,9 @@ def with_new_checkpoints(
             )
             if at < launched_at:
                 break
-    written, listed, previous = facts.checkpoints_written, facts.checkpoints, facts.checkpoint
+    written = facts.checkpoints_written
+    listed = facts.checkpoints
+    previous = facts.checkpoint
     for each in reversed(found):
         if each.at >= launched_at and each not in listed:
             # The numbers also count the checkpoints that were deleted between two polls.

@@ -40,9 +40,11 @@ from procguard.wire.messages import clipped
 from procguard.wire.snapshot_messages import JobView, SnapshotRequest
 
 POLL_S = 0.4
-DIRECTORY_S, BUCKET_S = 1.0, 10.0
+DIRECTORY_S = 1.0
+BUCKET_S = 10.0
 """The intervals between two listings of the checkpoints."""
-LIGHTHOUSE_S, LIGHTHOUSE_S_PER_RANK = 2.0, 0.01
+LIGHTHOUSE_S = 2.0
+LIGHTHOUSE_S_PER_RANK = 0.01
 """The lighthouse's status grows with the job, so a large job requests it less often."""
 CLOSE_TIMEOUT_S = 3.0
 
@@ -60,10 +62,12 @@ class FactCollector:
         self.groups: dict[str, GroupLink] = {}
         self.awaited: Callable[[], Awaited | None] = lambda: None
         self.hosts: Callable[[], tuple[Hosts, Hosts]] | None = None
-        self._recorder, self._has_replicas = recorder, bool(plan.replicas)
+        self._recorder = recorder
+        self._has_replicas = bool(plan.replicas)
         self._listener: StopListener | None = None
         self._training: Training | None = None
-        self._listed_at, self._began_empty = -inf, False
+        self._listed_at = -inf
+        self._began_empty = False
         self._launched_at: float | None = None
         self._closing = threading.Event()
         recorder.set_facts(script=script_name(plan), mode="replicas" if plan.replicas else "one_world")
@@ -125,7 +129,8 @@ class FactCollector:
     # --- the storage
 
     def _watch_storage(self) -> None:
-        is_last, versions = False, dict[str, str]()
+        is_last = False
+        versions = dict[str, str]()
         while not is_last:
             is_last = self._closing.wait(POLL_S)
             versions = versions or {"ProcGuard": own_release()}
@@ -193,7 +198,8 @@ def one_world_collector(plan: JobPlan, link: GroupLink, rendezvous: object) -> F
     """Start collecting for a job without replicas. ``rendezvous`` is None on a single node."""
     assert link.console.recorder is not None
     collector = FactCollector(plan, link.console.recorder)
-    collector.groups[link.replica], is_alone = link, rendezvous is None
+    collector.groups[link.replica] = link
+    is_alone = rendezvous is None
     if isinstance(rendezvous, LighthouseRendezvous):
         collector.follow(rendezvous.connect, JOB_PREFIX + rendezvous.run_id)
         is_alone = rendezvous.limits.max_nodes == 1

@@ -36,7 +36,9 @@ class StopListener:
         self, directory: Callable[[], str], file: str, on_request: Callable[[], None] = lambda: None
     ) -> None:
         self.request = ""
-        self._directory, self._file, self._on_request = directory, file, on_request
+        self._directory = directory
+        self._file = file
+        self._on_request = on_request
         self._closed = threading.Event()
         start_thread("procguard-stop", self._listen)
 

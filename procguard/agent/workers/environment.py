@@ -21,7 +21,8 @@ SIGNALS_VARIABLE = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
     sizes = [node.local_world_size for node in round_.nodes]
-    first, world_size = sum(sizes[: round_.group_rank]), sum(sizes)
+    first = sum(sizes[: round_.group_rank])
+    world_size = sum(sizes)
     return [
         Worker(local_rank, first + local_rank, first + local_rank, world_size, world_size)
         for local_rank in range(local_world_size)

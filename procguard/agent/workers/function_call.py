@@ -44,7 +44,9 @@ class FunctionCall:
     def __init__(
         self, directory: Path, function: Callable[..., Any], arguments: Mapping[int, Sequence[Any]]
     ) -> None:
-        self._directory, self._function, self._arguments = directory, function, arguments
+        self._directory = directory
+        self._function = function
+        self._arguments = arguments
         preparation = spawn.get_preparation_data("worker")
         preparation["authkey"] = preparation["authkey"].hex()
         (directory / "prepare.json").write_text(json.dumps(preparation), encoding="utf-8")

@@ -18,7 +18,9 @@ from typing import Any
 
 from procguard.errors import NodeUnfit, UsageError
 
-STDOUT, STDERR, ERROR_FILE = "stdout.log", "stderr.log", "error.json"
+STDOUT = "stdout.log"
+STDERR = "stderr.log"
+ERROR_FILE = "error.json"
 _UNSAFE_NAME_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 _NAME_CHARS_MAX = 100
 _NODE_ERRNOS = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
@@ -141,7 +143,8 @@ def files_from_logs_dest(destinations: Any, local_rank: int) -> WorkerFiles:
     def files(*names: str | None) -> dict[int, Path]:
         return {fd: Path(name) for fd, name in enumerate(names, 1) if name and name != os.devnull}
 
-    stdout, stderr = destinations.stdouts.get(local_rank), destinations.stderrs.get(local_rank)
+    stdout = destinations.stdouts.get(local_rank)
+    stderr = destinations.stderrs.get(local_rank)
     return WorkerFiles(
         Path(stdout) if stdout else None,
         Path(stderr) if stderr else None,

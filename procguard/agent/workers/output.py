@@ -49,7 +49,9 @@ class WorkerOutput:
     def __init__(
         self, spec: WorkerSpec, prefix: str | None, hostname: str, streams: Mapping[int, int]
     ) -> None:
-        self._role, self._hostname, self._streams = spec.role, hostname, streams
+        self._role = spec.role
+        self._hostname = hostname
+        self._streams = streams
         self._prefix = Template(prefix or PREFIX)
         self._filters = {
             STDOUT_FD: [text.encode() for text in spec.duplicate_stdout_filters or ()],
@@ -121,7 +123,9 @@ class Sink:
 
 class _Source:
     def __init__(self, file: BinaryIO, prefix: bytes, sinks: Sequence[Sink]) -> None:
-        self.file, self._prefix, self._sinks = file, prefix, sinks
+        self.file = file
+        self._prefix = prefix
+        self._sinks = sinks
         self._follower = LogFollower(
             file,
             sequential(file.read),

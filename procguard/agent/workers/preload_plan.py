@@ -130,7 +130,8 @@ class Plan:
 
     def node_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> NodeImports:
         """Return the imports of one worker, whose report was passed to ``add``."""
-        own, volatile = sorted(self._user_modules), sorted(self._volatile)
+        own = sorted(self._user_modules)
+        volatile = sorted(self._volatile)
         return NodeImports(report["modules"], report["changes"], own, volatile, environment)
 
     def published_imports(self, environment: dict[str, str], read: Collection[str]) -> NodeImports:

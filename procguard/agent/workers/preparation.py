@@ -39,8 +39,13 @@ class Preparation:
         link: GroupLink,
         stack: ExitStack,
     ) -> None:
-        self.hook, self.link, self._inherited = hook, link, link.environment
-        self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
+        self.hook = hook
+        self.link = link
+        self._inherited = link.environment
+        self._spec = spec
+        self._logs = logs
+        self.directory = directory
+        self._run_id = run_id
         self._reified_environments: dict[int, dict[str, str]] = {}
         """Each local rank's environment, including any changes made by torch's ``LogsSpecs.reify``."""
         self._call: FunctionCall | None = None
@@ -51,7 +56,8 @@ class Preparation:
 
     def files(self, round_: Round) -> list[WorkerFiles]:
         """Return the paths of each worker's logs and error file, by local rank."""
-        attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
+        attempt = round_.number - 1
+        ranks = range(self._spec.local_world_size)
         if reify := getattr(self._logs, "reify", None):
             self._reified_environments = {
                 worker.local_rank: worker_environment(

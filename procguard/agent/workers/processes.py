@@ -56,7 +56,8 @@ class Workers:
         on_agent_death: OnAgentDeath,
         link: GroupLink,
     ) -> None:
-        self._on_agent_death, self._link = on_agent_death, link
+        self._on_agent_death = on_agent_death
+        self._link = link
         self._configs: dict[str, WorkerConfig] = {}
         self._manager = link.processes or ProcessManager(directory)
         self._manager.subscribe(lambda event: post(event) if event.worker_id in self._configs else None)
@@ -130,7 +131,8 @@ class Workers:
 
     def close(self) -> None:
         """Stop the remaining workers, and the manager unless other groups share it."""
-        stops, self._configs = dict.fromkeys(self._configs, Stop(StopReason.SHUTDOWN)), {}
+        stops = dict.fromkeys(self._configs, Stop(StopReason.SHUTDOWN))
+        self._configs = {}
         if self._link.processes is None:
             self._manager.close()
         else:

@@ -51,7 +51,8 @@ class RoundState:
     """The state of the current round's workers. ``round.number`` is 0 before the first round."""
 
     def __init__(self, group: WorkerGroup) -> None:
-        self.group, self.hostname = group, socket.gethostname()
+        self.group = group
+        self.hostname = socket.gethostname()
         self.round = Round(0, 0, 0, (), "", 0)
         self.was_spare = False
         """Whether the job has run without this node since the node last started its workers."""
@@ -62,9 +63,12 @@ class RoundState:
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
         self.round, self.files, group = round_, files, self.group
         group.workers = assign_ranks(round_, group.spec.local_world_size)
-        group.group_rank, group.group_world_size = round_.group_rank, len(round_.nodes)
-        group.master_addr, group.master_port = round_.master_addr, round_.master_port
-        self._exits, self._stop_began_at = [_ExitRecord() for _ in files], inf
+        group.group_rank = round_.group_rank
+        group.group_world_size = len(round_.nodes)
+        group.master_addr = round_.master_addr
+        group.master_port = round_.master_port
+        self._exits = [_ExitRecord() for _ in files]
+        self._stop_began_at = inf
 
     def record_exit(self, local_rank: int, exit_: Exit, at: float) -> None:
         end = self._exits[local_rank]
@@ -73,7 +77,9 @@ class RoundState:
     def mark_hung(self, local_rank: int, why: str, *, timer_expired: bool) -> None:
         """Record that a worker timed out, so that it is reported as failed when the agent terminates it."""
         end = self._exits[local_rank]
-        end.hang_reason, end.timer_expired, end.at = end.hang_reason or why, timer_expired, time.time()
+        end.hang_reason = end.hang_reason or why
+        end.timer_expired = timer_expired
+        end.at = time.time()
 
     def save_stacks(self, local_rank: int, text: str) -> Path | None:
         """Save ``text`` as the worker's stack dump. An empty ``text`` leaves any earlier dump in place.
@@ -132,7 +138,8 @@ class RoundState:
         A healthy worker that the agent terminates has not failed. A worker that wrote an error file before
         the agent began terminating it has failed, and may be the root cause.
         """
-        end, files = self._exits[worker.local_rank], self.files[worker.local_rank]
+        end = self._exits[worker.local_rank]
+        files = self.files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None
         if end.exit is None:
             return None

@@ -24,7 +24,8 @@ from procguard.system.files import Locked, lock_file, replace_file
 
 _log = logging.getLogger(__name__)
 
-RECORD_FILE, LOCK_FILE = "agent.json", "agent.lock"
+RECORD_FILE = "agent.json"
+LOCK_FILE = "agent.lock"
 RECORD_BYTES_MAX = 1 << 20
 
 

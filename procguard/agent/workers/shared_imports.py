@@ -52,11 +52,13 @@ class SharedImports:
     def __init__(self, directory: Path, key: str, log_level: int = logging.WARNING) -> None:
         self._log_level = log_level
         self.nodes: Mapping[str, NodeImports] = {}
-        self._place, self._key = directory / LEASE_DIRECTORY, key
+        self._place = directory / LEASE_DIRECTORY
+        self._key = key
         self._versions: dict[str, tuple[int, int]] = {}
         self._modified_at: dict[str, int] = {}
         self._own: tuple[str, NodeImports] | None = None
-        self._is_reading, self._closed = True, threading.Event()
+        self._is_reading = True
+        self._closed = threading.Event()
         self._thread = start_thread("procguard-shared-imports", self._run)
 
     @classmethod
@@ -68,7 +70,8 @@ class SharedImports:
         A bucket does not count: the files may hold secrets, and it cannot restrict them to one user.
         """
         settings = TrainerSettings.read(environment)
-        directory, job = settings.checkpoint_dir, settings.job_key
+        directory = settings.checkpoint_dir
+        job = settings.job_key
         if directory and job and command and isinstance(path := locate(directory), Path):
             return cls(path, digest([job, *command]), log_level)
         return None
@@ -85,7 +88,8 @@ class SharedImports:
         self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        written, touch_at = None, 0.0
+        written = None
+        touch_at = 0.0
         while True:
             if (own := self._own) is not None and own is not written:
                 written = own

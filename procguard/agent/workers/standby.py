@@ -69,8 +69,11 @@ class Standby:
     ) -> None:
         self.duty = Duty.PAUSE if is_default else Duty.IMPORT
         self.has_forked = False
-        self._is_default, self._level = is_default, logging.INFO if is_default else logging.WARNING
-        self._command, self._packages, self._environment = command, packages, environment
+        self._is_default = is_default
+        self._level = logging.INFO if is_default else logging.WARNING
+        self._command = command
+        self._packages = packages
+        self._environment = environment
         self._hook: WorkerHook | None = None
         self._record_event: Callable[..., None] = lambda *_, **__: None
         self._shared = SharedImports.of_job(command, environment, self._level)
@@ -93,7 +96,9 @@ class Standby:
         self, hook: WorkerHook, record_event: Callable[..., None], environment: Mapping[str, str]
     ) -> None:
         """Connect the standby to its agent. ``record_event`` logs an event, given its name and fields."""
-        self._hook, self._record_event, self._environment = hook, record_event, environment
+        self._hook = hook
+        self._record_event = record_event
+        self._environment = environment
 
     @contextmanager
     def starting(
@@ -103,8 +108,10 @@ class Standby:
 
         ``obstacle`` is a reason to start cold. With ``is_trial``, the workers may request a cold retry.
         """
-        is_first, self._starts = not (self._starts or self._borrowed), starts
-        self.has_forked, self._is_awaited = False, True
+        is_first = not (self._starts or self._borrowed)
+        self._starts = starts
+        self.has_forked = False
+        self._is_awaited = True
         is_reserved = self._is_ready and not obstacle and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
         self._is_awaited = False
         try:
@@ -148,7 +155,8 @@ class Standby:
         except OSError as error:
             self._discard(f"the standby is unusable: {error}")
             self._log_cold_start(self._cold_start_reason)
-            self._is_forking, self._needs_preload = False, True
+            self._is_forking = False
+            self._needs_preload = True
             return None
         self.has_forked = True
         return process
@@ -184,7 +192,8 @@ class Standby:
             polls = polls + 1 if counts and counts != learned else 0
             # The workers have stopped importing, or the wait has timed out
             if polls and (counts == previous or polls >= POLLS_MAX):
-                learned, polls = counts, 0
+                learned = counts
+                polls = 0
                 self._update_plan(starts)
             previous = counts
             if (process := self._process) and process.has_exited:
@@ -226,7 +235,9 @@ class Standby:
                 plan.unsafe = self._plan.unsafe
             else:
                 self._discard("the standby is still importing")
-            self._plan, self._borrowed, self._needs_preload = plan, nodes, False
+            self._plan = plan
+            self._borrowed = nodes
+            self._needs_preload = False
             # Without this node's own hook, the standby would run the script.
             paths = os.pathsep.join(filter(None, [STARTUP_DIRECTORY, self._environment.get("PYTHONPATH")]))
             variables |= {hook.VARIABLE: json.dumps({"path": STARTUP_DIRECTORY}), "PYTHONPATH": paths}
@@ -270,7 +281,8 @@ class Standby:
             return
         self._needs_preload |= self._plan is None
         self._plan = self._plan or Plan(commands[0], self._packages)
-        known, known_patches = len(self._plan.unlisted), len(self._plan.patches)
+        known = len(self._plan.unlisted)
+        known_patches = len(self._plan.patches)
         self._needs_preload |= self._plan.add(reports, [start.environment for start in starts])
         if unlisted := list(self._plan.unlisted)[known:]:
             self._warn(

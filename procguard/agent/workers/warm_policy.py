@@ -68,7 +68,8 @@ class WarmPolicy:
     """
 
     def __init__(self, plan: JobPlan) -> None:
-        self._plan, self._facts = plan, Facts()
+        self._plan = plan
+        self._facts = Facts()
         self.is_default = plan.warm_restart is None
         self.has_snapshot = False
         self.decision = Decision()

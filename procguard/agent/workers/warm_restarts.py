@@ -22,11 +22,15 @@ class WarmRestarts:
     """Use it only from the agent's thread."""
 
     def __init__(self, plan: JobPlan, standby: Standby, hook: WorkerHook, snapshots: SnapshotServer) -> None:
-        self.policy, self.facts = WarmPolicy(plan), Facts()
-        self._standby, self._hook, self._snapshots = standby, hook, snapshots
+        self.policy = WarmPolicy(plan)
+        self.facts = Facts()
+        self._standby = standby
+        self._hook = hook
+        self._snapshots = snapshots
 
     def observe(self, *, has_stepped: bool, may_restart: bool) -> None:
-        policy, snapshots = self.policy, self._snapshots
+        policy = self.policy
+        snapshots = self._snapshots
         self.facts = Facts(
             has_stepped=has_stepped,
             has_snapshot=policy.has_snapshot or (has_stepped and snapshots.has_saved(has_stepped=False)),
@@ -41,7 +45,8 @@ class WarmRestarts:
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart], decision: Decision) -> Iterator[Forker | None]:
         """Yield a function that forks a worker, or None for a cold start."""
-        policy, standby = self.policy, self._standby
+        policy = self.policy
+        standby = self._standby
         policy.decision = decision
         with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
             first = starts[0].environment

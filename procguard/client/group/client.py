@@ -65,7 +65,8 @@ The rank then assumes that they are stuck in a collective, and asks the lighthou
 """
 # If the votes are still missing after ``10 + 3 * step_s`` seconds, the rank raises an error to restart the
 # replica. This limit applies only if ``step_s`` (the usual step time) is known and another replica is ahead.
-BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
+BLOCKED_RESTART_S = 10.0
+BLOCKED_RESTART_STEPS = 3
 
 ReplyT = TypeVar("ReplyT", GroupFormed, CommitDecision)
 
@@ -189,7 +190,8 @@ class GroupClient:
         """
         wait = _Stopwatch(self._clock)
         with self._lock:
-            self._waiting, self._step = None, participant.step
+            self._waiting = None
+            self._step = participant.step
             self._member.set_request_count(participant.round)
             known = self._last_quorum if can_reuse else None
             stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
@@ -247,7 +249,8 @@ class GroupClient:
             ReplicaGroupLost: another rank has exited.
             VotesMissing: there was no decision in time.
         """
-        wait, (extended_timeout_s, error, step_s) = _Stopwatch(self._clock), limits or VoteWait()
+        wait = _Stopwatch(self._clock)
+        (extended_timeout_s, error, step_s) = limits or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
         is_blocked = False
 
@@ -340,7 +343,8 @@ class GroupClient:
         remaining_s: Callable[[], float],
     ) -> ReplyT | None:
         """Retry a request until ``match_reply`` accepts a reply. Return None on a timeout."""
-        retry, unanswered = RetryTimer(RETRY_DELAY_MAX_S), 0
+        retry = RetryTimer(RETRY_DELAY_MAX_S)
+        unanswered = 0
         retry.due_at = self._clock()
         while True:
             if self._abort_error is not None:

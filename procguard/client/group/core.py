@@ -110,7 +110,8 @@ class GroupCore:
     def rejoined(self, incarnation: Incarnation) -> None:
         """Record the incarnation with which rank 0 has rejoined the lighthouse."""
         if incarnation != self._incarnation:
-            self._incarnation, self._wait_reason = incarnation, None
+            self._incarnation = incarnation
+            self._wait_reason = None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
         """Handle a rank's message, which arrived on the connection ``peer``.
@@ -220,7 +221,8 @@ class GroupCore:
             # Withdraw the request by resending it with an immediate expiry. If a quorum formed before the
             # withdrawal arrives, the lighthouse still replies with that quorum.
             if now >= self._withdraw_at:
-                ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
+                ttl_s = 0.0
+                merged = merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
         elif self._last_reply is None:
@@ -254,7 +256,9 @@ class GroupCore:
             for rank, entry in self._pending.items()
             if entry.request.participant.round > round_number
         }
-        self._wait_reason, self._stop_request, self._withdraw_at = None, (StopScope.NONE, ""), inf
+        self._wait_reason = None
+        self._stop_request = (StopScope.NONE, "")
+        self._withdraw_at = inf
         if not self._pending:
             self._retry.due_at = inf
 

@@ -37,12 +37,11 @@ class DecisionLog:
     def record(self, decision: CommitDecision | GroupReusesQuorum | GroupWithdrew) -> None:
         """Store a decision. Call this before sending it to any rank."""
         if isinstance(decision, CommitDecision):
-            index, outcome = _COMMIT, int(decision.commits)
+            index = _COMMIT
+            outcome = int(decision.commits)
         else:
-            index, outcome = (
-                _QUORUM,
-                decision.stops if isinstance(decision, GroupWithdrew) else StopScope.NONE,
-            )
+            index = _QUORUM
+            outcome = decision.stops if isinstance(decision, GroupWithdrew) else StopScope.NONE
         # During a handover, the outgoing server may still be handling an earlier round.
         if decision.round > self._words[index] // _OUTCOMES:
             self._words[index] = decision.round * _OUTCOMES + outcome

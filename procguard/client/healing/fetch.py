@@ -163,7 +163,8 @@ class CheckpointFetch:
                     self._report_at = now + PROGRESS_INTERVAL_S
                     self._on_progress()
 
-            began, omitted = time.monotonic(), parse_omit_query(self._path.partition("?")[2])
+            began = time.monotonic()
+            omitted = parse_omit_query(self._path.partition("?")[2])
             with closing(PagePrefault()) as prepare:
                 state = decode(
                     read_into, response.length, _memory_bytes(), prepare, omitted, HostMemory().place
@@ -190,7 +191,8 @@ def _parse(metadata: str) -> tuple[str, int, str]:
     """Split a source's URL into host, port and path. Errors omit the URL, which contains a secret token."""
     try:
         url = urllib.parse.urlsplit(metadata)
-        host, port = url.hostname, url.port
+        host = url.hostname
+        port = url.port
     except ValueError as error:
         raise CheckpointError(f"the source's checkpoint metadata is not a valid URL: {error}") from None
     if url.scheme != "http" or not host or not port or not url.path.startswith(PATH_PREFIX):

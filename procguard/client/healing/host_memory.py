@@ -52,7 +52,8 @@ class HostMemory:
     def _fits(self, length: int) -> bool:
         if length > self._granted_bytes:
             ranks = LOCAL_WORLD_SIZE.read(os.environ)
-            ranks, wanted = ranks if isinstance(ranks, int) else 1, max(length, GRANT_BYTES)
+            ranks = ranks if isinstance(ranks, int) else 1
+            wanted = max(length, GRANT_BYTES)
             if ranks * wanted > spare_bytes(ranks):
                 return False
             self._granted_bytes = wanted

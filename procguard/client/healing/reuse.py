@@ -40,7 +40,8 @@ def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: 
     held: dict[int, Any] = {}
     if own is None or own.length_bytes < STATE_BYTES_MIN:
         return held
-    deadline, memory = time.monotonic() + time_limit_s, HostMemory()
+    deadline = time.monotonic() + time_limit_s
+    memory = HostMemory()
     with ThreadPoolExecutor(1, "procguard-compare") as source, own.use_cuda_stream():
         answer = source.submit(request, MANIFEST_QUERY)
         arrays = {name: array for (name, _), (array, _) in zip(manifest_of(own), own.buffers(), strict=True)}
@@ -94,14 +95,16 @@ def _digest(array: Any) -> bytes:
 
 
 def _batches(manifest: Manifest, names: Container[str]) -> Iterator[dict[int, str]]:
-    batch, batch_bytes = {}, 0
+    batch = {}
+    batch_bytes = 0
     for index, (name, length) in enumerate(manifest):
         if name in names:
             batch[index] = name
             batch_bytes += length
         if batch_bytes >= BATCH_BYTES:
             yield batch
-            batch, batch_bytes = {}, 0
+            batch = {}
+            batch_bytes = 0
     if batch:
         yield batch
 

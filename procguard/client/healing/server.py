@@ -43,7 +43,9 @@ from procguard.system.network.servers import DeadlineRequestHandler
 PATH_PREFIX = "/checkpoint/"
 STEP_HEADER = "ProcGuard-Step"
 WAIT_HEADER = "ProcGuard-Wait"
-MANIFEST_QUERY, DIGESTS_QUERY, OMIT_QUERY = "manifest", "digests", "omit"
+MANIFEST_QUERY = "manifest"
+DIGESTS_QUERY = "digests"
+OMIT_QUERY = "omit"
 HTTP_TOO_EARLY = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
@@ -145,7 +147,8 @@ class CheckpointSource:
 
     def publish(self, publication: Publication) -> None:
         with self._changed:
-            self._published, self._finished_transfers = publication, 0
+            self._published = publication
+            self._finished_transfers = 0
             self._changed.notify_all()
 
     def wait_for_transfers(self, count: int, timeout_s: float) -> bool:
@@ -311,7 +314,8 @@ class _RequestHandler(DeadlineRequestHandler):
             return self._send_text_response(
                 400, f"the query must be {MANIFEST_QUERY}, or {DIGESTS_QUERY} or {OMIT_QUERY}=<hex mask>"
             )
-        is_transfer, wait_s = query in ("", OMIT_QUERY), max(0.0, min(WAIT_S_MAX, wait_s))
+        is_transfer = query in ("", OMIT_QUERY)
+        wait_s = max(0.0, min(WAIT_S_MAX, wait_s))
         decision = self.server.source.admit(
             token,
             step,

@@ -93,7 +93,8 @@ class Unpacker:
                 else value
             )
         # Optimizer state is created lazily, so this rank may have no tensor at this path yet.
-        api, example = dtensor_module(), self._dtensor_by_mesh.get(value["mesh"])
+        api = dtensor_module()
+        example = self._dtensor_by_mesh.get(value["mesh"])
         if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]

@@ -69,7 +69,8 @@ def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:
         for name, length in manifest:
             if name:
                 needed_by.setdefault((name, length), []).append(rank)
-    loads, chosen = [0] * len(manifests), {}
+    loads = [0] * len(manifests)
+    chosen = {}
     for (name, length), ranks in sorted(needed_by.items(), key=lambda item: (-item[0][1], item[0][0])):
         if len(ranks) > 1:
             rank = chosen[name] = min(ranks, key=loads.__getitem__)

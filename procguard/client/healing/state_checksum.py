@@ -57,7 +57,8 @@ def state_sums(state: Any, excluded: Collection[str], device_sums: DeviceSums) -
     Raises:
         UnsupportedState: the state contains an object that cannot be serialized.
     """
-    plain, weighted = [], []
+    plain = []
+    weighted = []
     for header, sums, rows in _leaf_sums(state, excluded, device_sums, WEIGHTS):
         plain.append(_hash(header, sums[rows * SUM_BYTES :]))
         weighted.append(_hash(header + plain[-1], sums[: rows * SUM_BYTES]))

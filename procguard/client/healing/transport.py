@@ -142,7 +142,8 @@ class HTTPTransport:
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
         """Publish a state for peers that hold the token. Transfers fail after stalling for ``timeout``."""
         encoded = encode(state_dict)
-        manifest, digests = cache(partial(manifest_of, encoded)), partial(digests_of, encoded, {})
+        manifest = cache(partial(manifest_of, encoded))
+        digests = partial(digests_of, encoded, {})
         self._publish(Publication(step, encoded, _seconds(timeout), manifest, digests))
 
     def _publish(self, publication: Publication) -> None:

@@ -101,7 +101,10 @@ class Diagnostics:
         probe: Callable[[Sequence[str]], tuple[str, ...]] = unreachable,
         run: Callable[[Callable[[], None]], None] = run_in_thread,
     ) -> None:
-        self._token, self._send, self._probe, self._run = token, send, probe, run
+        self._token = token
+        self._send = send
+        self._probe = probe
+        self._run = run
         self._answers: dict[int, list[Diagnosis]] = {}
         """Cached probe results by request number, for retried requests. Empty while the probe is running."""
 

@@ -87,7 +87,8 @@ class ListenerSlot:
         self._started_at = -inf
 
     def starting(self, now: float) -> None:
-        self.is_starting, self._started_at = True, now
+        self.is_starting = True
+        self._started_at = now
 
     def back_off(self, now: float) -> None:
         """Schedule a restart: immediately the first time, then with exponential backoff."""
@@ -166,7 +167,9 @@ class ListenerSupervisor:
     def joined(self, joined: Joined) -> None:
         """Tell the listeners that the trainer has joined or rejoined, so that they send its heartbeats."""
         with self._lock:
-            self._first_message, self._in_quorum, self._incarnation_end = joined, None, None
+            self._first_message = joined
+            self._in_quorum = None
+            self._incarnation_end = None
         self.send(joined)
 
     def start(self) -> None:
@@ -402,7 +405,8 @@ class ListenerSupervisor:
     def _release(self, slot: ListenerSlot) -> Listener | None:
         with self._lock:
             listener = slot.listener
-            slot.listener, slot.is_ready = None, False
+            slot.listener = None
+            slot.is_ready = False
         watched, slot.registered_fds = slot.registered_fds, ()
         for fd in watched:
             self._selector.unregister(fd)

@@ -58,11 +58,16 @@ class LoneMembership:
     can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
-        self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
+        self.replica_id = replica_id
+        self.group_rank = ranks.rank
+        self.group_world_size = ranks.size
         self.listening_pids: list[int] = []
         self.training_thread: int | None = None
-        self._job_id, self._ranks = job_id, ranks
-        self._quorum_number, self._errors_in_a_row, self._a_rank_had_error = 1, 0, False
+        self._job_id = job_id
+        self._ranks = ranks
+        self._quorum_number = 1
+        self._errors_in_a_row = 0
+        self._a_rank_had_error = False
         self._requested_stop = self._agreed_stop = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
@@ -94,7 +99,8 @@ class LoneMembership:
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         own = [not commits, self._requested_stop, bool(wait and wait.error)]
         has_failed, stops, had_error = self._ranks.begin_max(own)()
-        self._agreed_stop, self._a_rank_had_error = StopScope(stops), bool(had_error)
+        self._agreed_stop = StopScope(stops)
+        self._a_rank_had_error = bool(had_error)
         return not has_failed
 
     def update_status(self, *, stop_scope: StopScope | None = None, **others: object) -> None:

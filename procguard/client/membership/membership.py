@@ -220,7 +220,8 @@ class Membership:
             formed = self._group.quorum(
                 participant, self._client.epoch, timeout_s, waited_s, can_reuse=can_reuse
             )
-            quorum, epoch = formed.quorum, formed.epoch
+            quorum = formed.quorum
+            epoch = formed.epoch
         else:
             supervisor = self._supervisor
             quorum = self._client.quorum(
@@ -376,7 +377,8 @@ class Membership:
 
     def _start_thread(self) -> Listener:
         options = self._options
-        transport, topic = options.connect(), new_topic()
+        transport = options.connect()
+        topic = new_topic()
         # The first listener subscribes before the trainer joins, because the join request names the
         # listener's pub/sub topic. The lighthouse reports its actual notification port only in the reply.
         if not self._topic:
@@ -386,7 +388,8 @@ class Membership:
         return ListenerThread(transport, self.status, open_server, topic, forward_notices=options.proactive)
 
     def _start_process(self) -> Listener:
-        address, keys = self._options.lighthouse, self._options.keys
+        address = self._options.lighthouse
+        keys = self._options.keys
         family = {None: "", False: "4", True: "6"}[answered_over_ipv6.get((address.host, address.port))]
         secret = keys.to_text().encode() if keys else b""
         return ListenerProcess(

@@ -48,7 +48,8 @@ THREAD_EXIT_DELAY_S = 0.01
 # Page layout: the mutex, then 64-bit words that start on a separate cache line.
 _OWNER, _PHASE, _PROGRESS, _STEP, _STOP_SCOPE, _COMPUTE_US, _NONFINITE_STEPS = range(7)
 _SAVE_STATUS, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP, _MIRROR_MS = range(7, 12)
-_GROUP_DECISIONS, _GROUP_DECISION_WORDS = 12, 2
+_GROUP_DECISIONS = 12
+_GROUP_DECISION_WORDS = 2
 _Words = ctypes.c_uint64 * (_GROUP_DECISIONS + _GROUP_DECISION_WORDS)
 
 _SAVE_UNKNOWN, _SAVE_OK, _SAVE_FAILING = range(3)
@@ -97,7 +98,8 @@ class SharedStatus:
 
     def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         """Store the median compute time and the count of steps with non-finite gradients."""
-        self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
+        self._words[_COMPUTE_US] = compute_us
+        self._words[_NONFINITE_STEPS] = nonfinite_steps
 
     def write_checkpoint_info(
         self,
@@ -111,17 +113,21 @@ class SharedStatus:
 
         ``step`` is the checkpoint's step, and ``is_failing`` means that the last save failed or is stalled.
         """
-        words, now = self._words, time.time()
+        words = self._words
+        now = time.time()
         ages = {_SNAPSHOT_MS: snapshot_age_s, _CHECKPOINT_MS: checkpoint_age_s, _MIRROR_MS: mirror_age_s}
         for index, age_s in ages.items():
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
-        words[_CHECKPOINT_STEP], words[_SAVE_STATUS] = step or 0, _SAVE_FAILING if is_failing else _SAVE_OK
+        words[_CHECKPOINT_STEP] = step or 0
+        words[_SAVE_STATUS] = _SAVE_FAILING if is_failing else _SAVE_OK
 
     def read(self) -> TrainerStatus:
-        words, saved = self._words, None
+        words = self._words
+        saved = None
         phase = _PHASES.get(words[_PHASE], Phase.STARTING)
         if words[_SAVE_STATUS] != _SAVE_UNKNOWN:
-            times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS], words[_MIRROR_MS]), time.time()
+            times = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS], words[_MIRROR_MS])
+            now = time.time()
             snapshot_s, checkpoint_s, mirror_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
             saved = (
                 snapshot_s,

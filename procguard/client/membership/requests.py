@@ -208,7 +208,8 @@ class Requests:
     def lookup(self, now: float) -> tuple[Effect, ...]:
         """Request the address of this replica group's rank 0, and retry until the lighthouse knows it."""
         self.pending = RequestKind.LOOKUP
-        self.group_address, self.peer_step = "", None
+        self.group_address = ""
+        self.peer_step = None
         return self._start(now)
 
     def extend_deadline(self, seconds: float) -> None:

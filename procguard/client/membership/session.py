@@ -88,7 +88,8 @@ While the lease is valid, the trainer may reuse its quorum without contacting th
 BROADCAST_TIMEOUT_S = 10.0
 """Reconnect if no broadcast arrives for this long, even if the lighthouse still answers requests."""
 VITALS_INTERVAL_S = 3.0
-COMPUTE_CHANGE_RATIO, COMPUTE_CHANGE_US = 0.05, 500
+COMPUTE_CHANGE_RATIO = 0.05
+COMPUTE_CHANGE_US = 500
 """A change in compute time that exceeds both thresholds is reported with the next heartbeat."""
 UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
@@ -150,7 +151,8 @@ class RetryTimer:
     """Exponential backoff for the retries of a request."""
 
     def __init__(self, max_s: float) -> None:
-        self.due_at, self.max_s = inf, max_s
+        self.due_at = inf
+        self.max_s = max_s
         self._delay_s = RETRY_DELAY_MIN_S
 
     def reset_delay(self) -> None:
@@ -165,7 +167,8 @@ class HeartbeatSender:
     """Schedules and builds the heartbeats, and the health metrics (``Vitals``) sent with some of them."""
 
     def __init__(self, threaded: bool) -> None:
-        self.due_at, self.interval_s = inf, 0.1
+        self.due_at = inf
+        self.interval_s = 0.1
         self._threaded = threaded
         self._sent_at = 0.0
         self._one_way = False
@@ -184,7 +187,8 @@ class HeartbeatSender:
             saved = SavedState(*trainer.saved) if trainer.saved else None
             vitals = Vitals(token, trainer.compute_us, trainer.nonfinite_steps, saved)
             if now >= self._vitals_due_at or self._has_changed(vitals):
-                self._vitals, self._vitals_due_at = vitals, now + VITALS_INTERVAL_S
+                self._vitals = vitals
+                self._vitals_due_at = now + VITALS_INTERVAL_S
                 yield ToLighthouse(vitals)
 
     def repeat_vitals(self) -> None:
@@ -235,7 +239,8 @@ class ConnectionMonitor:
         if self._timeout_s > SILENCE_TIMEOUT_S:
             yield _log(logging.INFO, "The lighthouse is reachable again")
             yield ToTrainer(LighthouseUnavailable(is_away=False))
-        self._received_at, self._timeout_s = now, SILENCE_TIMEOUT_S
+        self._received_at = now
+        self._timeout_s = SILENCE_TIMEOUT_S
         if is_broadcast:
             self._published_at = now
 
@@ -278,7 +283,8 @@ class NoticeTracker:
     def raise_epoch(self, epoch: int) -> None:
         """Switch to ``epoch`` if it is newer. Sequence numbers restart in each epoch."""
         if epoch > self.epoch:
-            self.epoch, self.seq = epoch, 0
+            self.epoch = epoch
+            self.seq = 0
 
     def check_for_gap(self, hello: Hello | None, epoch: int, seq: int) -> Effects:
         """Send a resync if ``seq`` shows that notifications were missed. Every beacon repeats this check."""
@@ -329,7 +335,8 @@ class Session:
         self.state = SessionState.NEW
         self.is_left_behind = False
         """True if this replica stalled and its peers continued without it. Reset when it rejoins."""
-        self._topic, self._should_forward_notices = topic, forward_notices
+        self._topic = topic
+        self._should_forward_notices = forward_notices
         self._hello: Hello | None = None
         self._claim = Claim(UNKNOWN_INCARNATION, None)
         """The trainer's incarnation and quorum.
@@ -349,7 +356,8 @@ class Session:
     def receive(self, message: Message, now: float) -> Effects:
         """Handle a message that the lighthouse sent directly to this listener."""
         yield from self._connection.on_message(now, is_broadcast=False)
-        notices, report = self._notices, self._exit_report
+        notices = self._notices
+        report = self._exit_report
         match message:
             case NoticeBatch() if message.epoch >= notices.epoch:  # the reply to a resync
                 notices.raise_epoch(message.epoch)
@@ -359,7 +367,8 @@ class Session:
                     yield ToTrainer(NotificationsUpToDate(message.asked_at))
             case Welcome() if message.incarnation == self._claim.incarnation:
                 if self.state is SessionState.REGISTERING and message.epoch >= notices.epoch:
-                    self.state, self._retry.due_at = SessionState.ACTIVE, inf
+                    self.state = SessionState.ACTIVE
+                    self._retry.due_at = inf
                     self._heartbeats.repeat_vitals()
                     yield ToTrainer(Ready())
                     yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
@@ -382,7 +391,8 @@ class Session:
                 yield ToTrainer(ExcludedFromQuorum(message.quorum_id))
             case Ack() if report is not None and message.kind == KIND_OF[type(report)]:
                 self.state = SessionState.DONE if self._exit_report_deadline < inf else SessionState.INACTIVE
-                self._exit_report, self._retry.due_at = None, inf
+                self._exit_report = None
+                self._retry.due_at = inf
             case Diagnose() | Abort():
                 yield ToTrainer(message)
 
@@ -418,7 +428,8 @@ class Session:
             case Joined() if self.state is not SessionState.REPORTING_EXIT:
                 yield from self._start_incarnation(message, now)
             case InQuorum():
-                self._claim, self.is_left_behind = self._claim._replace(quorum=message.quorum), False
+                self._claim = self._claim._replace(quorum=message.quorum)
+                self.is_left_behind = False
                 self._notices.schedule_renewal(self._quorum_lease_s, now)
                 self._notices.raise_epoch(message.epoch)
             case UncaughtError():
@@ -449,7 +460,8 @@ class Session:
             if self.state is SessionState.NEW:
                 self._connection.start(now)
             self._exit_report = _exit_report(self._hello, self._claim, cause, step, self._uncaught)
-            self.state, self._exit_report_deadline = SessionState.REPORTING_EXIT, now + EXIT_REPORT_TIMEOUT_S
+            self.state = SessionState.REPORTING_EXIT
+            self._exit_report_deadline = now + EXIT_REPORT_TIMEOUT_S
             self._heartbeats.due_at = inf
             self._retry.reset_delay()
             yield self._send_request(now)
@@ -497,10 +509,12 @@ class Session:
         self.is_left_behind = False
         self._claim = joined.hello.claim
         self._hello = joined.hello._replace(topic=self._topic)
-        self._heartbeats.due_at, self._heartbeats.interval_s = now, joined.settings.heartbeat_interval_s
+        self._heartbeats.due_at = now
+        self._heartbeats.interval_s = joined.settings.heartbeat_interval_s
         self._retry.max_s = max(RETRY_DELAY_MIN_S, joined.settings.heartbeat_timeout_s / 4)
         if self.state is SessionState.NEW:
-            self._notices.epoch, self._notices.seq = joined.hello.epoch, joined.seq
+            self._notices.epoch = joined.hello.epoch
+            self._notices.seq = joined.seq
             self._notices.expect_beacon(now)
             self._connection.start(now)
             yield Subscribe(joined.notice_port, (notice_topic(joined.hello.job_id), self._topic))
@@ -515,7 +529,8 @@ class Session:
         """
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
-        self.state, self.is_left_behind = SessionState.INACTIVE, cause.kind is CauseKind.STALLED
+        self.state = SessionState.INACTIVE
+        self.is_left_behind = cause.kind is CauseKind.STALLED
         self._heartbeats.due_at = self._retry.due_at = inf
         is_only_rank = self._hello is None or self._hello.group_world_size == 1
         if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_only_rank:

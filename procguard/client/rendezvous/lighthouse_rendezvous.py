@@ -115,7 +115,9 @@ class LighthouseRendezvous:
     ) -> None:
         self.run_id = options.run_id
         self.name = options.name
-        self.address, self.limits, self.connect = options.address, options.limits, connect
+        self.address = options.address
+        self.limits = options.limits
+        self.connect = connect
         self.worker_environment = worker_environment
         self.on_run_ended: Callable[[RunEnd], None] = lambda end: None
         """Called when this node leaves a run that has ended for all nodes."""
@@ -171,7 +173,8 @@ class LighthouseRendezvous:
                         release_mismatch=self._release_mismatch(self._session.assignment),
                     )
                     self._count_round(joined.number)
-                    fixed_host, has_node_0 = self._fixed_host(), not joined.nodes[0].node_rank
+                    fixed_host = self._fixed_host()
+                    has_node_0 = not joined.nodes[0].node_rank
                     if fixed_host and has_node_0:
                         joined = joined._replace(master_addr=fixed_host)
                     # Node 0 may be among the excluded nodes, and then still hosts the lighthouse.
@@ -448,7 +451,9 @@ class LighthouseRendezvous:
             self._membership.leave(step=0)
 
     def _raise_if_join_failed(self, began_at: float) -> None:
-        session, options, now = self._session, self._options, time.monotonic()
+        session = self._session
+        options = self._options
+        now = time.monotonic()
         if self._has_left:
             raise RendezvousClosed(f"this node has left run {self.run_id!r}")
         if session.is_answered and session.end is not RunEnd.OPEN:
@@ -491,7 +496,8 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
         [Node(n.name, n.offer.address, n.offer.local_world_size, n.offer.node_rank) for n in formed.nodes]
     )
     rank = next(index for index, node in enumerate(nodes) if node.name == name)
-    master, history = formed.nodes[0].offer, formed.history or NodeHistory()
+    master = formed.nodes[0].offer
+    history = formed.history or NodeHistory()
     excluded = tuple(each.node for each in history.excluded)
     previous = formed.id.number - 1
     seniority = [n.offer.trained_rounds if n.offer.last_round == previous else 0 for n in formed.nodes]

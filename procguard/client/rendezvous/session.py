@@ -117,7 +117,8 @@ class NodeSession:
 
     def handed_over(self, now: float) -> None:
         if self._report.offer is not None:  # otherwise, a round has needed this node after all
-            self._report, self._report_timer.due_at = self._report._replace(has_handed_over=True), now
+            self._report = self._report._replace(has_handed_over=True)
+            self._report_timer.due_at = now
 
     def request_status(self, now: float) -> None:
         """Make ``is_answered`` false until the lighthouse has sent its current status."""
@@ -153,7 +154,8 @@ class NodeSession:
 
     def _change(self, now: float, **fields: Any) -> None:
         self._report = self._report._replace(serial=self._report.serial + 1, **fields)
-        self.rejection, self.first_rejected_at = None, inf
+        self.rejection = None
+        self.first_rejected_at = inf
         self._report_timer.due_at = now
         self._report_timer.reset_delay()
         self._reconnect_at = min(self._reconnect_at, now + self._silence_timeout_s)
@@ -251,7 +253,9 @@ class NodeSession:
         elif isinstance(message, StoreAnswer):
             request = self._store_request
             if request is not None and (message.round, message.serial) == (request.round, request.serial):
-                self.store_answer, self._store_request, self._store_send_at = message, None, inf
+                self.store_answer = message
+                self._store_request = None
+                self._store_send_at = inf
         elif isinstance(message, Rejected):
             self.rejection = message
             self.first_rejected_at = min(self.first_rejected_at, now)
@@ -265,7 +269,8 @@ class NodeSession:
         own_entry = self.name, self._report.incarnation, self._report.serial
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             if formed.round != self.round:
-                self.absences, self._next_absences = dict(formed.round.absences) | self._next_absences, {}
+                self.absences = dict(formed.round.absences) | self._next_absences
+                self._next_absences = {}
             self.round = formed.round
             self._report = self._report._replace(
                 round=formed.round.id.number, offer=None, purpose="", origin=None, has_handed_over=False
@@ -284,7 +289,8 @@ class NodeSession:
         if claim is not None and self._report.claim is None:
             self._report_timer.due_at = now
         elif self.is_answered:
-            self.rejection, self.first_rejected_at = None, inf
+            self.rejection = None
+            self.first_rejected_at = inf
             self._report_timer.due_at = now + RETRY_DELAY_MAX_S
         self._report = self._report._replace(claim=claim)
         self._mark_spare()

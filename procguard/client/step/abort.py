@@ -161,7 +161,8 @@ class FencedAbort:
         """Handle a quorum that formed without this replica."""
         _log.log(recovery_level(), "A quorum formed without this replica, which did not request one in time")
         with self._lock:
-            current, self._was_left_out = self._fence.current, True
+            current = self._fence.current
+            self._was_left_out = True
         if current is not None and current.quorum_id < quorum_id:
             self.abort_quorum(current.quorum_id, "a quorum formed without this replica")
 

@@ -49,7 +49,8 @@ class Description(NamedTuple):
         text = split_checksum(participant.data)[0]
         lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
         checks_steps = text.endswith(_STEP_CHECK_MARKER)
-        repeats, lines = lines.endswith(_WANTS_REPEAT), lines.removesuffix(_WANTS_REPEAT)
+        repeats = lines.endswith(_WANTS_REPEAT)
+        lines = lines.removesuffix(_WANTS_REPEAT)
         settings, notes, _ = lines.removesuffix(_ABSTAINS).partition(_STATE_NOTES)
         named = settings.removesuffix(b"\n" if notes else b"").decode(errors="replace").split("\n")
         return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)

@@ -115,7 +115,8 @@ class StepDriver:
         abort = FencedAbort(
             replica_id, pg, transport, self._committed_step, self._call_later, self._replace_standing_quorum
         )
-        self._abort, self._membership = abort, join(abort)
+        self._abort = abort
+        self._membership = join(abort)
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
         timeout_s = options.timeout.total_seconds()
@@ -158,7 +159,8 @@ class StepDriver:
         peers are too few to train on their own, this replica skips the rehearsal.
         """
         self._check_owner()
-        machine, member = self._machine, self._membership
+        machine = self._machine
+        member = self._membership
         is_first = not machine.steps_begun and self._catch_up_quorum is None
         if not (is_first and self._formation.supports_observers and member.can_prefetch_state):
             return False
@@ -203,7 +205,8 @@ class StepDriver:
         """
         self._check_owner()
         limit = timeout_or_default(self._options.quorum_timeout, "timeout", timeout)
-        machine, last = self._machine, self._machine.round
+        machine = self._machine
+        last = self._machine.round
         terms = QuorumTerms(
             allow_heal, shrink_only, tuple(self._required_settings), self.abstains, self._wants_repeat
         )
@@ -232,7 +235,9 @@ class StepDriver:
         """
         self._catch_up_quorum = None
         self._reload(None)
-        machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
+        machine = self._machine
+        step = self._committed_step()
+        allow_heal = terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
             # Fail early if the state is not serializable, rather than when a peer needs it. This check waits
             # for the second step, because optimizers create their state lazily.
@@ -330,7 +335,8 @@ class StepDriver:
             ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
-        current, self._has_voted = self._current_round("should_commit"), True
+        current = self._current_round("should_commit")
+        self._has_voted = True
         limit = timeout_or_default(self._options.timeout, "timeout", timeout)
         for work in tuple(current.pending):
             work.wait(timeout)
@@ -476,7 +482,8 @@ class StepDriver:
             return
         is_trial = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
         failure = self._committed_step(), str(error) or repr(error)
-        is_repeat, self._logged_failure = failure == self._logged_failure, failure
+        is_repeat = failure == self._logged_failure
+        self._logged_failure = failure
         _log.log(
             recovery_level(None if is_trial or is_routine or is_repeat else error),
             "Step %d will not commit: %s",
@@ -495,12 +502,15 @@ class StepDriver:
             )
 
     def _record(self, current: Round) -> None:
-        quorum, recorder = current.quorum, self._recorder
-        batch, update_stats = None, False
+        quorum = current.quorum
+        recorder = self._recorder
+        batch = None
+        update_stats = False
         if current.has_committed:
             update_stats = self._plan().replica_rank in self._machine.contributors(current)
         elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
-            batch, update_stats = self._state.progress.batches + index, current.is_trial
+            batch = self._state.progress.batches + index
+            update_stats = current.is_trial
         self._phases.record_progress()
         recorder.end(
             quorum.quorum_id.packed if quorum else 0,
@@ -578,7 +588,8 @@ class StepDriver:
             self._heal_check.state_loaded()
 
     def _record_heals(self, current: Round) -> None:
-        check, quorum = self._heal_check, current.quorum
+        check = self._heal_check
+        quorum = current.quorum
         if check and quorum and current.plan and not (quorum.formation or quorum.is_trial):
             check.observe(quorum, current.plan, has_healed=current.has_healed)
 

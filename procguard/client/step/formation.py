@@ -209,7 +209,9 @@ class Formation:
         training. The members therefore request a quorum only if their checksums differ. That quorum
         determines who has diverged and who heals.
         """
-        quorum, state_sum, step = current.compares_in, current.state_sum, self._state.progress.step
+        quorum = current.compares_in
+        state_sum = current.state_sum
+        step = self._state.progress.step
         if quorum is None or state_sum is None or not self.compares_directly:
             return
         # Only a quorum tells the peers that this replica has diverged permanently or has loaded a checkpoint.
@@ -262,7 +264,8 @@ class Formation:
         if transfer is None:
             return
         transport: Any = self._transport
-        plan, stall = transfer.plan, min(OBSERVER_STALL_TIMEOUT, self._options.timeout * STALL_FRACTION)
+        plan = transfer.plan
+        stall = min(OBSERVER_STALL_TIMEOUT, self._options.timeout * STALL_FRACTION)
         self._is_in_transfer = True
         try:
             with self._phases.during(Phase.HEAL):
@@ -326,7 +329,8 @@ class Formation:
         return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
 
     def _participant(self, current: Round) -> Participant:
-        progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
+        progress = self._state.progress
+        (stops, stop_reason) = self._machine.stop.requested
         metadata = self._transport.metadata()
         # After a heal, the replicas compare checksums of their states, and a mismatch requires another heal.
         # Healing is impossible in a standing quorum. An older lighthouse cannot read the checksums and could

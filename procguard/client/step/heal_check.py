@@ -54,7 +54,8 @@ class HealCheck:
             self._reset(step)
             return Comparison(True, step)
         if self._get_epoch is not None and self._heal_epoch not in (None, self._get_epoch()):
-            self._heal_epoch, self._scheduled_steps = None, range(step, step + STEPS_TO_CHECK)
+            self._heal_epoch = None
+            self._scheduled_steps = range(step, step + STEPS_TO_CHECK)
             if not self._has_rechecked:
                 self._has_harmless_mismatch, self._has_rechecked = False, self._has_harmless_mismatch
         if step in self._scheduled_steps:

@@ -25,7 +25,8 @@ from typing import NamedTuple
 from procguard.wire.divergence import divergence_among, outvoted_among
 from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Divergence, Participant, Quorum
 
-DESTINATIONS_MAX, DESTINATIONS_MIN = 64, 4
+DESTINATIONS_MAX = 64
+DESTINATIONS_MIN = 4
 """Bounds on the number of multi-rank replicas that may heal from one source in a step.
 
 The limit starts at ``DESTINATIONS_MAX``, the number of connections that a source accepts. Each failed step

@@ -208,7 +208,9 @@ class StepMachine:
     def __init__(self, options: StepOptions, replica_id: str, group_rank: int, group_size: int) -> None:
         self.options = options
         self.is_grouped = group_size > 1
-        self._replica_id, self._group_rank, self._group_size = replica_id, group_rank, group_size
+        self._replica_id = replica_id
+        self._group_rank = group_rank
+        self._group_size = group_size
         self.round: Round | None = None
         """The current or most recent round."""
         self.steps_begun = 0
@@ -245,7 +247,8 @@ class StepMachine:
         Args:
             is_valid: whether the previous quorum has neither expired nor been invalidated.
         """
-        current, last = Round(terms, timeout, state_sum), self.round
+        current = Round(terms, timeout, state_sum)
+        last = self.round
         current.behind = last is None or last.behind  # provisional until the quorum is known
         had_outdated_replicas = last is not None and (
             last.plan.has_outdated_replicas if last.plan else last.expects_healing
@@ -263,10 +266,13 @@ class StepMachine:
                 current.can_reuse = is_reusable
             elif is_standing:
                 # A rank compares even if it cannot reuse the quorum, because its peers may wait for it.
-                current.compares_in, current.can_reuse_if_equal = last.quorum, is_reusable
+                current.compares_in = last.quorum
+                current.can_reuse_if_equal = is_reusable
             if current.can_reuse and not self.is_grouped:
                 current.standing = True
-                current.number, current.quorum, current.plan = last.number, last.quorum, last.plan
+                current.number = last.number
+                current.quorum = last.quorum
+                current.plan = last.plan
                 current.contributors = last.contributors
         heals_first = self._requires_blocking_heal or (last is not None and last.failed_while_behind)
         current.waits_for_quorum = not self.options.use_async_quorum or (
@@ -284,7 +290,8 @@ class StepMachine:
         self, terms: QuorumTerms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan
     ) -> Round:
         current = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
-        current.contributors, current.has_awaited_quorum = plan.contributors, True
+        current.contributors = plan.contributors
+        current.has_awaited_quorum = True
         return current
 
     def state_replaced(self) -> None:
@@ -315,7 +322,8 @@ class StepMachine:
         """
         if self._last_adopted is not None and is_same_standing_quorum(quorum, self._last_adopted[0]):
             return self._last_adopted[1]  # do not replan: a reused quorum's step numbers are stale
-        me, size = self._replica_id, self._group_size
+        me = self._replica_id
+        size = self._group_size
         for participant in quorum.participants:
             if len(participant.ranks) != size:
                 raise UsageError(
@@ -336,7 +344,8 @@ class StepMachine:
 
     def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         self._last_adopted = quorum, plan
-        current.plan, current.behind = plan, plan.is_behind
+        current.plan = plan
+        current.behind = plan.is_behind
         if current.state_sum is not None and plan.divergence is None:
             self.is_outvoted = False
         elif plan.divergence or not quorum.formation:  # a standing quorum's plan may be outdated
@@ -403,7 +412,8 @@ class StepMachine:
     def record_load(self, current: Round, *, succeeded: bool) -> bool:
         """Record an attempt to load the fetched state. Returns whether training can continue."""
         self._failed_loads = 0 if succeeded else self._failed_loads + 1
-        current.behind, current.has_healed = not succeeded, succeeded
+        current.behind = not succeeded
+        current.has_healed = succeeded
         return self._failed_loads < FAILED_LOADS_MAX
 
     # --- commit -------------------------------------------------------------------------------------
@@ -411,7 +421,8 @@ class StepMachine:
     def contributors(self, current: Round) -> tuple[int, ...]:
         """Return the replica ranks whose gradients count."""
         if current.contributors is None:
-            plan, options = current.plan, self.options
+            plan = current.plan
+            options = self.options
             assert plan is not None
             ranks = plan.contributors
             # With a synchronous quorum, replicas heal before the step and can contribute to it.
@@ -428,7 +439,8 @@ class StepMachine:
     def batch_index(self, current: Round) -> int | None:
         """Return the index of this replica's batch within the step, or None if it does not contribute."""
         assert current.plan is not None and current.quorum is not None
-        contributors, directive = self.contributors(current), current.quorum.directive
+        contributors = self.contributors(current)
+        directive = current.quorum.directive
         if current.plan.replica_rank not in contributors:
             return None
         shift = directive.batch_shift if directive else 0
@@ -436,7 +448,8 @@ class StepMachine:
 
     def vote(self, current: Round) -> bool:
         """Conclude the round and return whether it can commit on this rank."""
-        error, plan = current.conclude(), current.plan
+        error = current.conclude()
+        plan = current.plan
         assert plan is not None
         # ``min_replica_size`` normally counts the replicas that contribute gradients. During the initial
         # sync, one replica contributes and all the others load its state, so count all members in that case.

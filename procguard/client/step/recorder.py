@@ -48,14 +48,16 @@ class StepRecorder:
     def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
         self.report = self._empty_report = StepReport(accepts_probes, timeout_s=timeout_s)
         self.nonfinite_steps = 0
-        self._phase, self._phase_began_at = Phase.COMPUTE, now
+        self._phase = Phase.COMPUTE
+        self._phase_began_at = now
         self._compute_s = self._waited_s = 0.0
         self._recent_compute_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
         self._lock = threading.Lock()
         self.begin()
 
     def begin(self) -> None:
-        self._failure, self._error = Failure.NONE, ""
+        self._failure = Failure.NONE
+        self._error = ""
         self._silent_peers: tuple[str, ...] = ()
         self._samples: list[Sequence[int]] = []
         self._is_nonfinite = self._had_wrong_result = False
@@ -66,7 +68,8 @@ class StepRecorder:
             self._compute_s += max(0.0, now - self._phase_began_at)
         elif self._phase is Phase.COLLECTIVE:
             self._waited_s += max(0.0, now - self._phase_began_at)
-        self._phase, self._phase_began_at = phase, now
+        self._phase = phase
+        self._phase_began_at = now
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error of the current step. Thread-safe.
@@ -76,7 +79,8 @@ class StepRecorder:
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:
-                self._failure, self._error = failure, describe(error)
+                self._failure = failure
+                self._error = describe(error)
             self._silent_peers = self._silent_peers or tuple(silent_peers[:SILENT_PEERS_MAX])
 
     @property

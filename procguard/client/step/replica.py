@@ -71,7 +71,8 @@ class Replica(StepDriver):
         if current.error is not None:
             return CompletedWork(buffers, self._pg.foreign_future)
         many: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
-        many, op = [writable_view(buffer) for buffer in many], op_name(op)
+        many = [writable_view(buffer) for buffer in many]
+        op = op_name(op)
         try:
             if not self.is_participating():
                 if op == "avg" and self.batch_number() is not None:
@@ -123,7 +124,8 @@ class Replica(StepDriver):
         Uses the quorum of the current or most recent step, so replicas that joined later do not participate.
         All replicas must call this at the same point in the training loop.
         """
-        current, limit = self._round, timeout or self._options.timeout
+        current = self._round
+        limit = timeout or self._options.timeout
         if (
             current is None
             or self._closed
@@ -309,7 +311,8 @@ class Replica(StepDriver):
             return None
         if not (current := self._last_round("participating_rank")).has_awaited_quorum:
             self.wait_quorum()
-        me, contributors = self._plan().replica_rank, self._machine.contributors(current)
+        me = self._plan().replica_rank
+        contributors = self._machine.contributors(current)
         return None if current.behind or me not in contributors else contributors.index(me)
 
     def members(self) -> tuple[Participant, ...]:
@@ -324,7 +327,8 @@ class Replica(StepDriver):
         return self._members_of(self._round)
 
     def _members_of(self, current: Round) -> tuple[Participant, ...]:
-        quorum, plan = current.quorum, current.plan
+        quorum = current.quorum
+        plan = current.plan
         assert quorum is not None and plan is not None
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
         ordered = sorted(ranks, key=plan.outvoted.__contains__) if plan.outvoted else ranks

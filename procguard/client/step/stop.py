@@ -68,7 +68,8 @@ class StopAgreement:
             announced = self.requested
         if self.is_agreed or announced[0] is StopScope.NONE:
             return False
-        self.is_agreed, (self.scope, self.reason) = True, announced
+        self.is_agreed = True
+        (self.scope, self.reason) = announced
         return True
 
     def _find_request(self, quorum: Quorum) -> tuple[StopScope, str]:

@@ -132,7 +132,8 @@ class TrainState:
                 raise ValueError("negative")
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
-        self.progress, self.order_seed = Progress(step, committed_in, batches), seed
+        self.progress = Progress(step, committed_in, batches)
+        self.order_seed = seed
         self.share_offset = offset
         self.order_states.update(saved.get("order_states", {}))
         self.usual_norm = saved.get("usual_norm", self.usual_norm)
@@ -208,7 +209,8 @@ class TrainState:
 
     def cache_peer_state(self, state: dict[str, Any] | None) -> None:
         """Cache a peer's state for ``reload``. None clears the cache."""
-        self._cached_peer_state, self._pending_parts = _copy_containers(state), set()
+        self._cached_peer_state = _copy_containers(state)
+        self._pending_parts = set()
 
     def load_early(self, state: dict[str, Any]) -> None:
         """Load a peer's state during setup, before all parts are registered."""

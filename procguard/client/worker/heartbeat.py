@@ -43,7 +43,8 @@ CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
 """Rate limit for socket operations, so that ``beat()`` is cheap in a tight loop."""
-HELLO_INTERVAL_S, HELLOS_BEFORE_PROBE = 0.5, 3
+HELLO_INTERVAL_S = 0.5
+HELLOS_BEFORE_PROBE = 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
 ERROR_CHARACTERS_MAX = 1000
@@ -115,8 +116,10 @@ class Heart:
         self._stopping = False
         self._codec = ClientCodec(GUARD)
         self._welcome: Welcome | None = None
-        self._guard_has_replied, self._rejection = False, ""
-        self._due_at, self._count = 0.0, 0
+        self._guard_has_replied = False
+        self._rejection = ""
+        self._due_at = 0.0
+        self._count = 0
         self._transport: MemberTransport | None = None
         self._address, name = _find_guard(guard, worker_id, environ)
         if (address := self._address) is None or name is None:
@@ -171,7 +174,8 @@ class Heart:
         """Send heartbeats from a background thread until ``close`` is called. Idempotent."""
         with self._lock:
             if self._transport is not None and self._thread is None:
-                self._welcome, self._due_at = None, 0.0
+                self._welcome = None
+                self._due_at = 0.0
                 self._thread = threading.Thread(
                     target=self._run, args=(self._transport,), name="procguard-heart", daemon=True
                 )
@@ -224,9 +228,11 @@ class Heart:
             elif isinstance(reply, Welcome):
                 if self._welcome is None:
                     self._due_at = now + reply.settings.heartbeat_interval_s
-                self._welcome, self._rejection = reply, ""
+                self._welcome = reply
+                self._rejection = ""
             elif isinstance(reply, HelloWanted):  # the guard has restarted
-                self._welcome, self._due_at = None, now
+                self._welcome = None
+                self._due_at = now
             elif isinstance(reply, Rejected) and reply.text != self._rejection:
                 self._rejection = reply.text
                 _log.warning("The guard at %s rejected this worker: %s", self._address, reply.text)
@@ -241,7 +247,8 @@ class Heart:
         return commands
 
     def _run_command(self, command: Command) -> Answer:
-        token, number = self._hello.token, command.number
+        token = self._hello.token
+        number = command.number
         try:
             if self._on_command is None:
                 raise UsageError("this worker has no command handler; use Heart(on_command=...)")

@@ -189,7 +189,8 @@ class RotatingFile:
                 rest = _pread_concatenated(copies, TAIL_BYTES_MAX, self._position)
                 self._position = max(0, self._position - sum(os.fstat(fd).st_size for fd in copies))
                 self._last_bytes = self._last_bytes[-self._position :] if self._position else b""
-                self._backup_fingerprint, self._backup_wait_polls = latest, 0
+                self._backup_fingerprint = latest
+                self._backup_wait_polls = 0
                 return rest + self._read_new()
         if self._position_is_valid():  # a backup changed, but the log itself was not truncated
             self._backup_fingerprint = latest
@@ -197,12 +198,10 @@ class RotatingFile:
         self._backup_wait_polls += 1
         if self._backup_wait_polls < BACKUP_WAIT_POLLS_MAX:
             return b""
-        self._position, self._last_bytes, self._backup_fingerprint, self._backup_wait_polls = (
-            0,
-            b"",
-            latest,
-            0,
-        )
+        self._position = 0
+        self._last_bytes = b""
+        self._backup_fingerprint = latest
+        self._backup_wait_polls = 0
         return self._read_new()
 
     def _new_backups(self) -> list[Path]:
@@ -241,7 +240,9 @@ class LogPrinter:
     def __init__(
         self, name: str, paths: dict[str, Path], count: int, *, follow: bool, json_wanted: bool
     ) -> None:
-        self._name, self._is_following, self._json_wanted = name, follow, json_wanted
+        self._name = name
+        self._is_following = follow
+        self._json_wanted = json_wanted
         self._by_line = json_wanted or len(paths) > 1
         self._heading = ""
         self._files = {stream: RotatingFile(path) for stream, path in paths.items()}

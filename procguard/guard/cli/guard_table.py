@@ -167,7 +167,8 @@ def _table(workers: Sequence[Worker], now: float, width: int | None, lines_max: 
         titles.append("DETAILS")
     blocks = []
     for worker, (name, state, *rest) in zip(workers, rows, strict=True):
-        style, details = style_of(worker), describe_worker(worker, now)
+        style = style_of(worker)
+        details = describe_worker(worker, now)
         details_style = Style.PLAIN if style is Style.GOOD else style
         lines: list[Line] = [
             (
@@ -205,9 +206,11 @@ def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int 
 
 
 def _cells(worker: Worker, now: float) -> list[str]:
-    restarts, limit = worker.get("restarts"), worker.get("max_restarts")
+    restarts = worker.get("restarts")
+    limit = worker.get("max_restarts")
     of = "" if restarts is None else str(restarts) if limit is None else f"{restarts} of {limit}"
-    cpu, rss = worker.get("cpu_percent"), worker.get("rss_bytes")
+    cpu = worker.get("cpu_percent")
+    rss = worker.get("rss_bytes")
     up = worker.get("state") in _ACTIVE_STATES
     return [
         str(worker.get("worker_id", "?")),

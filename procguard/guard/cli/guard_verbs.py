@@ -305,7 +305,8 @@ def new_events(
     client: ControlClient, after_seq: int, sleep: Callable[[float], None]
 ) -> Iterator[Sequence[Mapping[str, Any]]]:
     """Yield new events indefinitely, across guard restarts. Each outage is reported once on stderr."""
-    guard_pid, unreachable = client.guard_pid, False
+    guard_pid = client.guard_pid
+    unreachable = False
     while True:
         try:
             batch = client.ask("events", after_seq=after_seq, count=EVENTS_PER_POLL_MAX)
@@ -318,7 +319,8 @@ def new_events(
                 click.echo(f"Reconnected to the guard (pid {client.guard_pid})", err=True)
             unreachable = False
             if client.guard_pid != guard_pid:  # sequence numbers start over when the guard restarts
-                guard_pid, after_seq = client.guard_pid, 0
+                guard_pid = client.guard_pid
+                after_seq = 0
                 continue
             if batch:
                 after_seq = int(batch[-1]["seq"])

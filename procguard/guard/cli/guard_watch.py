@@ -120,7 +120,8 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
             self._unreachable_since: float | None = None
 
         def show(self, snapshot: Any, now: float) -> None:
-            self._snapshot, self._unreachable_since = snapshot, None
+            self._snapshot = snapshot
+            self._unreachable_since = None
             self._draw(now, f"{_time_of_day(now)}   Ctrl-C to quit")
 
         def show_unreachable(self, error: str, now: float) -> None:

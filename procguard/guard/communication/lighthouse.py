@@ -98,7 +98,10 @@ class LighthouseAdapter(CommunicationAdapter):
         is_living: Callable[[Process], bool] | None = None,
         connect: Callable[[], MemberTransport] | None = None,
     ) -> None:
-        self._host, self._port, self._job_id, self._keys = host, port_base, job_id, keys
+        self._host = host
+        self._port = port_base
+        self._job_id = job_id
+        self._keys = keys
         self._timeout_s = timeout / 1000
         self._replica_ids = dict(replica_ids or {})
         self._is_process_alive = is_living or is_process_alive
@@ -140,7 +143,8 @@ class LighthouseAdapter(CommunicationAdapter):
 
     def close(self) -> None:
         with self._changed:
-            thread, self._closing = self._thread, True
+            thread = self._thread
+            self._closing = True
             self._changed.notify_all()
             self._wake()
         if thread is not None and thread is not threading.current_thread():
@@ -160,7 +164,8 @@ class LighthouseAdapter(CommunicationAdapter):
     def set_replica_ids(self, replica_ids: Mapping[str, str]) -> None:
         with self._changed:
             registered = [worker_id for ids in self._registered.values() for worker_id in ids]
-            self._replica_ids, self._registered = dict(replica_ids), {}
+            self._replica_ids = dict(replica_ids)
+            self._registered = {}
             for worker_id in registered:
                 self._registered.setdefault(self.replica_id(worker_id), set()).add(worker_id)
 
@@ -230,7 +235,8 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._waiters -= 1
 
     def _are_ready(self, replica_ids: Iterable[str]) -> bool:
-        job, members = self._job, self._members()
+        job = self._job
+        members = self._members()
         if job is None or job.quorum is None:
             return False
         for replica_id in replica_ids:
@@ -273,7 +279,8 @@ class LighthouseAdapter(CommunicationAdapter):
             observer.close()
 
     def _poll_lighthouse(self, observer: Observer, wakeup: Wakeup) -> None:
-        transport, request_at = observer.transport, -inf
+        transport = observer.transport
+        request_at = -inf
         transport.listen(self._port + 1, [notice_topic(self._job_id)])
         while not self._closing:
             now = time.monotonic()

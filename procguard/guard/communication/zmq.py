@@ -127,7 +127,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             self._exit_event.set()  # a previous thread may still be synthesizing heartbeats
             self._exit_event = threading.Event()
             self._assumed_alive.clear()
-            self._transport, self._closing = transport, False
+            self._transport = transport
+            self._closing = False
             self._address = self._address_of(transport.port)
             self._thread = start_thread(
                 "procguard-workers", self._run, transport, self._connections, self._exit_event
@@ -135,7 +136,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
 
     def close(self) -> None:
         with self._lock:
-            transport, thread = self._transport, self._thread
+            transport = self._transport
+            thread = self._thread
             self._closing = True
             self._exit_event.set()
             if transport is not None:
@@ -171,7 +173,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         if threading.current_thread() is self._thread:
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
         encoded = _encode_command_arguments(command, arguments)
-        waiting, number = _PendingCommand(), next(self._sequence_numbers)
+        waiting = _PendingCommand()
+        number = next(self._sequence_numbers)
         with self._lock:
             if (rejection := self._rejection_reason(worker_id)) or self._transport is None:
                 return CommandAnswer(False, error=rejection)

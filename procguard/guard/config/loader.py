@@ -101,7 +101,8 @@ class ConfigLoader:
 
     def check(self) -> tuple[GuardConfig | None, list[Problem]]:
         """Return ``(config, [])`` for a valid file, or ``(None, problems)`` for an invalid one."""
-        self._problems, self.warnings = [], []
+        self._problems = []
+        self.warnings = []
         try:
             self._file = self._read()
         except ConfigError as error:
@@ -213,7 +214,8 @@ class ConfigLoader:
             )
             self._add_problem(("workers",), entries, explanation)
             return [], []
-        workers, invalid_ids = [], []
+        workers = []
+        invalid_ids = []
         for index, entry in enumerate(entries):
             worker = self._worker(self._expand_worker(entry, index), ("workers", index))
             if worker is not None:

@@ -301,7 +301,8 @@ def _expanded_size(value: object, sizes: dict[int, int]) -> int:
 
 
 def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Violation]:
-    kind, config = communication.adapter_type, communication.adapter_config
+    kind = communication.adapter_type
+    config = communication.adapter_config
     try:
         if _expanded_size(config.model_extra, {}) > ADAPTER_CONFIG_SIZE_MAX:
             phrase = f"expands to more than {ADAPTER_CONFIG_SIZE_MAX} characters; use fewer YAML aliases"

@@ -93,7 +93,8 @@ class GuardCommands:
         worker_id = status.worker_id
         config = self._workers.config_of(worker_id) or WorkerConfig(worker_id=worker_id, command=("?",))
         usage = self._workers.get_usage(worker_id)
-        state, health = status.state, self._workers.get_status(worker_id)
+        state = status.state
+        health = self._workers.get_status(worker_id)
         if record.left_out and state is WorkerState.STOPPED and status.last_exit is None:
             # The worker exited before this guard process started, so take the outcome from the state file.
             finished = record.left_out == LEFT_OUT_FINISHED

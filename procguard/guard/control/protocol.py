@@ -48,7 +48,8 @@ def read_request(line: bytes) -> Request:
         request = _parse_json_object(line)
     except ProtocolError as error:
         raise UsageError(f'{error}; a request is {{"verb": "status", "args": {{}}}} on one line') from None
-    verb, args = request.get("verb"), request.get("args", {})
+    verb = request.get("verb")
+    args = request.get("args", {})
     if not isinstance(verb, str):
         raise UsageError('a request requires a "verb" string, such as {"verb": "status"}')
     if not isinstance(args, dict):

@@ -112,7 +112,9 @@ class UrlCheck:
         if event.number != self.number or not self._request_in_flight:
             return None
         counted = self._deadline is not None
-        self._request_in_flight, self.stuck, self._deadline = False, False, None
+        self._request_in_flight = False
+        self.stuck = False
+        self._deadline = None
         return self._record_result(event.ok, event.text, count_failure=count_failure) if counted else None
 
     def time_out(self, *, count_failure: bool) -> bool:
@@ -120,7 +122,8 @@ class UrlCheck:
 
         No new request is sent until the thread that runs the timed-out request returns.
         """
-        self._deadline, self.stuck = None, True
+        self._deadline = None
+        self.stuck = True
         return self._record_result(
             False, f"no response within {self.rule.timeout_s:g} s", count_failure=count_failure
         )
@@ -134,7 +137,8 @@ class UrlCheck:
     def _record_result(self, ok: bool, text: str, *, count_failure: bool) -> bool:
         self.text = text
         if ok:
-            self.failures, self.ever_succeeded = 0, True
+            self.failures = 0
+            self.ever_succeeded = True
         elif count_failure:
             self.failures += 1
         return ok

@@ -132,7 +132,8 @@ class FailureDelivery:
     def _wait_for_failures(self) -> list[FailureDetails] | None:
         with self._changed:
             self._changed.wait_for(lambda: self._pending_failures or self._closed)
-            failures, self._pending_failures = list(self._pending_failures.values()), {}
+            failures = list(self._pending_failures.values())
+            self._pending_failures = {}
             return None if self._closed else failures
 
     def _collect_diagnostics(self, failures: list[FailureDetails]) -> list[_ReportContent]:
@@ -157,7 +158,8 @@ class FailureDelivery:
                 self._changed.wait_for(lambda: self._unwritten or self._closed)
                 if self._unwritten and not self._closed:
                     self._changed.wait_for(lambda: self._closed, WRITE_DELAY_S)
-                contents, closed = list(self._unwritten), self._closed
+                contents = list(self._unwritten)
+                closed = self._closed
                 self._unwritten.clear()
             for each in contents:
                 self._write(each)
@@ -182,7 +184,8 @@ class _ReportContent:
     stderr: str
 
     def report(self) -> dict[str, Any]:
-        failure, reason = self.failure, self.failure.reason
+        failure = self.failure
+        reason = self.failure.reason
         return {
             "status": reason.status.value,
             "cause": reason.cause.value,

@@ -166,7 +166,8 @@ class ProcessMonitor:
 
         A mapping may include ``pid`` to monitor a running process. An invalid config raises ``UsageError``.
         """
-        given, pid = config, None
+        given = config
+        pid = None
         if isinstance(config, Mapping):
             pid = config.get("pid")
             given = {key: value for key, value in config.items() if key != "pid"}
@@ -199,9 +200,11 @@ class ProcessMonitor:
         self, callback: FailureDetailsCallback | None, *, with_reports: bool = False
     ) -> None:
         """Like :meth:`set_failure_callback`, but pass ``FailureDetails``, optionally with full reports."""
-        self._callback, self._with_reports = callback, with_reports
+        self._callback = callback
+        self._with_reports = with_reports
         if (running := self._running) is not None:
-            running.delivery.callback, running.delivery.with_reports = callback, with_reports
+            running.delivery.callback = callback
+            running.delivery.with_reports = with_reports
 
     def set_status_callback(self, callback: StatusCallback | None) -> None:
         """Call ``callback(worker_id, status, reasons)`` on each health change. It must return quickly."""
@@ -236,7 +239,8 @@ class ProcessMonitor:
             self._next_wakeup_at = math.inf
             loop = EventLoop("procguard-monitor", self._after_loop_iteration, self._clock)
             delivery = FailureDelivery(self.reports, self._stderr_tail, self._workers.still_failed)
-            delivery.callback, delivery.with_reports = self._callback, self._with_reports
+            delivery.callback = self._callback
+            delivery.with_reports = self._with_reports
             self._running = _Running(loop, notify, delivery, UrlChecks(self._post), temporary_dir)
             loop.add_reader(notify.fileno(), partial(self._receive, notify))
             self._workers.start(loop, self._running.url_checks)

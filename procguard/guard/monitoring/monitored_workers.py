@@ -108,8 +108,11 @@ class MonitoredWorkers:
         *,
         watches_exits: bool,
     ) -> None:
-        self._settings, self._inbox, self._post = settings, inbox, post
-        self._clock, self._wall_clock = clock, wall_clock
+        self._settings = settings
+        self._inbox = inbox
+        self._post = post
+        self._clock = clock
+        self._wall_clock = wall_clock
         self._watches_exits = watches_exits
         self._loop: EventLoop | None = None
         self._url_checks: UrlChecks | None = None
@@ -161,7 +164,8 @@ class MonitoredWorkers:
 
     def start(self, loop: EventLoop, url_checks: UrlChecks) -> None:
         with self._lock:
-            self._loop, self._url_checks = loop, url_checks
+            self._loop = loop
+            self._url_checks = url_checks
             for worker in self._workers.values():
                 self._attach(worker, worker.running_pid)
 
@@ -270,7 +274,8 @@ class MonitoredWorkers:
     # --- processes ---
 
     def _on_process_start(self, worker_id: str, start: ProcessStart, now: float) -> None:
-        worker, pid = self._workers[worker_id], start.pid
+        worker = self._workers[worker_id]
+        pid = start.pid
         if pid == worker.running_pid:
             return
         self._release(worker)
@@ -334,7 +339,8 @@ class MonitoredWorkers:
         self._note_change(worker_id, now)
 
     def _note_change(self, worker_id: str, now: float) -> None:
-        worker, status = self._workers[worker_id], self._health[worker_id].status(now)
+        worker = self._workers[worker_id]
+        status = self._health[worker_id].status(now)
         if status is not worker.published_status:
             worker.published_status = self._changed[worker_id] = status
 

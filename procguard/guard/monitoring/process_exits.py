@@ -50,7 +50,8 @@ def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
 
 
 def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
-    status, stat = None, None
+    status = None
+    stat = None
     with contextlib.suppress(OSError):  # out of file descriptors
         stat = proc.find_stat(pid)
     is_zombie = stat is not None and stat.state_code in "ZX"

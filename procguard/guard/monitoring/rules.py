@@ -151,7 +151,8 @@ class WorkerHealth:
                 self._heartbeat_timeout_s = event.timeout_s
                 return self._heartbeat(now)
             case TimeoutExtended():
-                self._notifies, self._start_period_handled = True, False
+                self._notifies = True
+                self._start_period_handled = False
                 self._extended_until = max(self._extended_until, now + event.extra_s)
             case Sampled():
                 return self._on_usage_sample(event, now)
@@ -193,7 +194,8 @@ class WorkerHealth:
         if self.started_at is None:
             self.started_at = now  # the process started before monitoring began
         if not event.failed:
-            self._stopped, self.failure = True, None
+            self._stopped = True
+            self.failure = None
             return ()
         cause = Cause.DEFUNCT if event.defunct else Cause.DIED
         if self.failure is not None:  # already reported; keep the first cause, which is more informative

@@ -58,7 +58,10 @@ class WatchedWorker:
         self._measurements: deque[_Measurement] = deque(maxlen=2)
 
     def process_started(self, pid: int | None, at: float) -> None:
-        self.pid, self.alive, self.status_text, self._exit = pid, True, None, None
+        self.pid = pid
+        self.alive = True
+        self.status_text = None
+        self._exit = None
         self._measurements.clear()
         self._stack_signals.clear()
         self._history.append({"pid": pid, "started_at": at, "ended_at": None, "text": None})
@@ -71,7 +74,8 @@ class WatchedWorker:
         return None if self.running_pid is None else ProcessStart(self.running_pid, self._started_at())
 
     def process_ended(self, ended: ProcessExit, at: float) -> None:
-        self.alive, self._exit = False, ended.exit
+        self.alive = False
+        self._exit = ended.exit
         if self._history:
             self._history[-1].update(ended_at=at, text=ended.event.text)
 

@@ -103,7 +103,8 @@ class Chain:
             else RecoveryPolicy(self._settings.stop_all_on_failure, reassign)
         )
         saves = self._hooks.saves and not finished
-        states, context = self._workers.states(), self._workers.describe(failed)
+        states = self._workers.states()
+        context = self._workers.describe(failed)
 
         def change(document: Document) -> Document:
             views = self._workers.views(document, states)
@@ -132,7 +133,8 @@ class Chain:
     def _begin_follow_up(self) -> bool:
         """Begin a follow-up recovery if a deferred worker is no longer waiting for its dependencies."""
         for worker_id in [w for w in self._deferred if w not in self._desired.start_queue]:
-            journal, view = self._deferred.pop(worker_id), self._workers.views().get(worker_id)
+            journal = self._deferred.pop(worker_id)
+            view = self._workers.views().get(worker_id)
             if view is not None and view.should_run:
                 only = (worker_id,)
                 self._set_journal(replace(journal, failed=only, stop=only, start=only, moves=(), left_out=()))
@@ -241,7 +243,8 @@ class Chain:
         states = self._workers.states()
 
         def change(document: Document) -> Document:
-            views, table = self._workers.views(document, states), task_table(document)
+            views = self._workers.views(document, states)
+            table = task_table(document)
             alone = plan.new_journal(
                 journal.number, ended, views, table, RecoveryPolicy(stop_all=False), finished=True
             )
@@ -273,7 +276,9 @@ class Chain:
 
     def _decide_restarts(self, unkillable: set[str]) -> None:
         """Complete the stop step by recording each worker's restart time and any task reassignments."""
-        document, states, stop = self._state.document, self._workers.states(), self._journal().stop
+        document = self._state.document
+        states = self._workers.states()
+        stop = self._journal().stop
         dead = [w for w, state in states.items() if w in stop and state not in plan.ALIVE_STATES]
 
         def change(document: Document, reassign_tasks: bool) -> Document:
@@ -414,7 +419,8 @@ class Chain:
         return outcome
 
     def _remaining_delays(self, worker_ids: Collection[str]) -> dict[str, float]:
-        records, now = self._state.document.workers, self._clock.now()
+        records = self._state.document.workers
+        now = self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
 

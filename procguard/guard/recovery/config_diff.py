@@ -49,7 +49,8 @@ def changed_keys(
 ) -> Iterator[str]:
     """Yield the dotted path of each key whose value differs, such as ``monitoring.interval``."""
     for key in dict.fromkeys([*before, *after]):
-        old, new = before.get(key), after.get(key)
+        old = before.get(key)
+        new = after.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):
             yield from changed_keys(old, new, f"{prefix}{key}.")
         elif old != new:

@@ -151,7 +151,8 @@ class DesiredState:
         self._assign_orphans(
             [worker_id for worker_id in requested if states.get(worker_id) not in plan.ALIVE_STATES]
         )
-        records, now = self._state.document.workers, self._clock.now()
+        records = self._state.document.workers
+        now = self._clock.now()
         due = {w: records[w].start_due or now if w in records else now for w in requested}
 
         def failed(worker_id: str, error: str) -> None:

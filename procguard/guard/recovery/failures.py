@@ -151,7 +151,8 @@ class FailureQueue:
         """Return the stop reason for each reported worker that still needs a recovery."""
         if not reports:
             return {}
-        views, now_pids = self._workers.views(), self._workers.pids()
+        views = self._workers.views()
+        now_pids = self._workers.pids()
         failed: dict[str, Stop] = {}
         for report in reports:
             for worker_id, pid in report.pids.items():

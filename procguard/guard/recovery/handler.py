@@ -296,7 +296,8 @@ class FailureHandler:
                 failed start is handled like a crash.
             first: A callback to run before anything else, with the recovery lock held.
         """
-        configured, recovers = set(also), self.settings.enable_auto_recovery
+        configured = set(also)
+        recovers = self.settings.enable_auto_recovery
         errors: dict[str, str] = {}
 
         def start_failed(worker_id: str, error: str) -> None:
@@ -477,7 +478,8 @@ class FailureHandler:
         """Bring reconnected remote workers back to their desired state. Waits for any recovery to end."""
         with self._hold_recovery_lock():
             with self._lock:
-                back, self._reconnected = {*worker_ids, *self._reconnected}, set()
+                back = {*worker_ids, *self._reconnected}
+                self._reconnected = set()
             if self.gave_up is not None:  # recovery has given up, so no worker may run
                 self._workers.stop(back, StopReason.GAVE_UP)
             elif not self._closing.is_set():
@@ -545,7 +547,8 @@ class FailureHandler:
         if outcome.left_out and outcome.kind is not OutcomeKind.GAVE_UP:
             out = "; ".join(f"{worker_id} not restarted: {why}" for worker_id, why in outcome.left_out)
             _log.warning("R%s; %s", outcome.text[1:], out)
-            pids, failed = self._workers.pids(), dict(outcome.left_out).keys()
+            pids = self._workers.pids()
+            failed = dict(outcome.left_out).keys()
             for worker_id, dependencies in self._workers.dependencies().items():
                 if pids.get(worker_id) and (lost := ", ".join(sorted(failed & set(dependencies)))):
                     _log.warning(

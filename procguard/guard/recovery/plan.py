@@ -258,7 +258,8 @@ def decide_restarts(
         if decision.delay_s is None:
             restarts[worker_id] = decision.restarts
         elif worker_id in restartable - losers:
-            restarts[worker_id], start_times[worker_id] = decision.restarts, now + decision.delay_s
+            restarts[worker_id] = decision.restarts
+            start_times[worker_id] = now + decision.delay_s
     stuck = [] if journal.reassign and takers else sorted(exhausted)
     return Decision(
         journal=replace(

@@ -133,7 +133,8 @@ class StartQueue:
                     self._start_or_skip(worker_id, views)
 
     def _start_or_skip(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:
-        pending, awaited = self._pending.pop(worker_id), self._awaited.pop(worker_id, set())
+        pending = self._pending.pop(worker_id)
+        awaited = self._awaited.pop(worker_id, set())
         for dependent, other in self._pending.items():
             if worker_id in other.dependencies:
                 self._awaited[dependent].add(worker_id)
@@ -166,7 +167,9 @@ class StartQueue:
             # If the worker's old process is still stopping, keep the worker queued. Starting a new process
             # would block until the old one exits, with the recovery lock held.
             return views[worker_id].state is not WorkerState.STOPPING
-        pending, seen, now = self._pending[worker_id], self._awaited[worker_id], self._clock.now()
+        pending = self._pending[worker_id]
+        seen = self._awaited[worker_id]
+        now = self._clock.now()
         if self._permanently_failed(seen.intersection(pending.dependencies), views):
             return True
         if now < pending.deadline and any(w in self._pending for w in pending.predecessors):

@@ -348,7 +348,9 @@ class StateManager:
             with self._lock:
                 if self._saved_count >= change:
                     return  # another thread's write included this change
-                document, number, durable = self._document, self._changes_count, self._needs_durable_write
+                document = self._document
+                number = self._changes_count
+                durable = self._needs_durable_write
             first = not self.write_error
             try:
                 self._write(serialize(document), durable)

@@ -94,9 +94,11 @@ class Launchers:
         self._directory = directory
         self._timeout_s = heartbeat_timeout_s
         self._recovers = recovers
-        self._is_local, self._has_local = is_local, has_local
+        self._is_local = is_local
+        self._has_local = has_local
         self._on_effect = on_effect
-        self._clock, self._wall_clock = clock, wall_clock
+        self._clock = clock
+        self._wall_clock = wall_clock
         self.epoch = int(wall_clock() * 1000)
         self._lock = threading.RLock()
         self._sessions: dict[str, RemoteSession] = {}

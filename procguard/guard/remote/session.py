@@ -174,9 +174,13 @@ class RemoteSession:
         return tuple(effects)
 
     def _on_report(self, worker: WorkerReport, now: float) -> tuple[Effect, ...]:
-        was_lost, before = self.lost, self.health
-        self.worker, self.heard_at, self.lost = worker, now, False
-        self._lost_while_isolated, self._reconnect_deadline = False, inf
+        was_lost = self.lost
+        before = self.health
+        self.worker = worker
+        self.heard_at = now
+        self.lost = False
+        self._lost_while_isolated = False
+        self._reconnect_deadline = inf
         effects: list[Effect] = [LauncherConnected(self.worker_id)] if was_lost else []
         if self.health is not before:
             effects.append(HealthChanged(self.worker_id, worker.health, worker.reasons))
@@ -277,9 +281,11 @@ class RemoteSession:
         if now < self.next_deadline():
             return ()
         effects = [] if self.lost else self._mark_lost()
-        self._lost_while_isolated, self._reconnect_deadline = not reaches_others, inf
+        self._lost_while_isolated = not reaches_others
+        self._reconnect_deadline = inf
         if reaches_others and self.worker.state not in _INACTIVE:
-            pid, text = self.worker.pid, self.timeout_text
+            pid = self.worker.pid
+            text = self.timeout_text
             effects.append(WorkerFailed(self.worker_id, pid, text, hung=True, at=0.0, launcher_lost=True))
         return tuple(effects)
 

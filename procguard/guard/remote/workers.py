@@ -52,7 +52,8 @@ class RemoteWorkers:
         statuses = {}
         for worker_id, session in self.launchers.sessions().items():
             paths = self.launchers.log_paths(worker_id)
-            log_file, error_file = str(paths["stdout"]), str(paths["stderr"])
+            log_file = str(paths["stdout"])
+            error_file = str(paths["stderr"])
             statuses[worker_id] = replace(session.status(now), log_file=log_file, error_file=error_file)
         return statuses
 

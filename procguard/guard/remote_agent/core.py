@@ -240,7 +240,8 @@ class LauncherCore:
             case CommandDone():
                 self._on_command_done(event)
             case ShuttingDown():
-                self._shutting_down, self._failure = True, None
+                self._shutting_down = True
+                self._failure = None
                 # After a graceful shutdown, the next remote agent should rerun even a finished worker.
                 self._update_record(finished=False)
         self._recover_if_needed(now)
@@ -319,7 +320,8 @@ class LauncherCore:
         self.events = (*self.events, event)[-EVENTS_WAITING_MAX:]
         self._update_record(next_event=event.seq + 1)
         if event.kind is EventKind.STARTED:
-            self._failure, self._finished_earlier = None, False
+            self._failure = None
+            self._finished_earlier = False
             self._update_record(finished=False)
         elif event.kind is EventKind.ENDED:
             is_clean = event.exit is not None and event.exit.kind is ExitKind.CLEAN
@@ -361,8 +363,10 @@ class LauncherCore:
     # --- the guard
 
     def _on_registered(self, answer: Registered, now: float) -> None:
-        self.guard, self._last_response_at = answer, now
-        self._guard_has_recovery, self.timeout_s = answer.recovers, answer.heartbeat_timeout_s
+        self.guard = answer
+        self._last_response_at = now
+        self._guard_has_recovery = answer.recovers
+        self.timeout_s = answer.heartbeat_timeout_s
         if answer.epoch != self.record.epoch:  # a restarted guard resets its command numbers
             self._update_record(epoch=answer.epoch, received=0, pending=(), results=())
 
@@ -381,11 +385,13 @@ class LauncherCore:
                 self._execute(command, now)
 
     def _execute(self, command: RemoteCommand, now: float) -> None:
-        epoch, number = self.record.epoch, command.number
+        epoch = self.record.epoch
+        number = command.number
         if command.verb is CommandVerb.SIGNAL:
             self._effects.append(SignalWorker(command.signal or 0, epoch, number))
         elif command.verb is CommandVerb.START:
-            self._failure, self._finished_earlier = None, False
+            self._failure = None
+            self._finished_earlier = False
             self._update_record(wanted=True, environment=command.environment, tasks=command.tasks)
             start = StartWorker(command.delay_s, command.environment, command.tasks, epoch, number)
             self._effects.append(start)

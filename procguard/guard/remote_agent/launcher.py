@@ -105,8 +105,11 @@ class Launcher:
         zombie_detection: bool = True,
         exit_reporter: ExitReporter | None = None,
     ) -> None:
-        self._config, self._worker_id, self._directory = config, config.worker_id, directory
-        self._url, self._token = url, token
+        self._config = config
+        self._worker_id = config.worker_id
+        self._directory = directory
+        self._url = url
+        self._token = token
         self._exit_reporter = exit_reporter
         self._records = RecordFile(directory, self._worker_id)
         record = self._records.read(autostart=autostart)
@@ -374,7 +377,8 @@ class Launcher:
         body = registration.model_dump_json().encode()
         answer = link.post("/api/workers/register", body, Registered, timeout_s=timeout_s)
         self._step(answer)
-        self._last_error, self._conflict_since = "", inf
+        self._last_error = ""
+        self._conflict_since = inf
         _log.info("Registered at %s", self._url)
         self._report_due.set()
 
@@ -396,7 +400,8 @@ class Launcher:
 
     def _poll_commands(self) -> None:
         """Long-poll for commands by keeping one heartbeat outstanding at all times."""
-        link, failures = self._new_link(), 0
+        link = self._new_link()
+        failures = 0
         while not self._shutting_down.is_set():
             try:
                 if (guard := self._core.guard) is None:
@@ -432,10 +437,13 @@ class Launcher:
 
     def _ship_logs(self) -> None:
         """Upload the worker's output. At shutdown, flush the rest unless the guard stops accepting data."""
-        known, pause_s, is_done = None, 0.0, False
+        known = None
+        pause_s = 0.0
+        is_done = False
         while not is_done:
             is_last = self._shutting_down.wait(pause_s)
-            guard, pause_s = self._core.guard, RETRY_S
+            guard = self._core.guard
+            pause_s = RETRY_S
             if guard is not None and guard is not known:
                 self._sender.resume_from(guard.log_ends)
             known = guard
@@ -444,7 +452,8 @@ class Launcher:
                     pause_s = self._sender.send(self._core.record.launcher_id)
                 is_done = is_last and (guard is None or not self._sender.can_send_more)
             except ProcGuardError:  # the command thread logs the cause
-                pause_s, is_done = RETRY_S_MAX, is_last
+                pause_s = RETRY_S_MAX
+                is_done = is_last
 
     def _stop_if_replaced(self, error: Conflict) -> None:
         """Shut down if another remote agent has taken this worker ID, so that the worker does not run twice.

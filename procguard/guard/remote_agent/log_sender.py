@@ -49,7 +49,8 @@ class LogSender:
 
         Errors from ``GuardLink.post`` propagate.
         """
-        pause_s, self.can_send_more = POLL_INTERVAL_S, False
+        pause_s = POLL_INTERVAL_S
+        self.can_send_more = False
         for stream, follower in self._followers.items():
             if not (content := follower.poll()):
                 continue

@@ -138,7 +138,8 @@ def _assess_stall(job: Job, members: Sequence[Member], headline: str, now: float
             culprit = dropout.replica_id
         # The others are busy repeating the step. They are to blame only once that takes too long as well.
         elif now - max(dropout.at, health.formed_at) <= health.progress.stall_after_s:
-            culprit, waited_for = dropout.replica_id, ()
+            culprit = dropout.replica_id
+            waited_for = ()
             why = f"recovering from the loss of {format_replicas([culprit])}: {dropout.cause}"
     return Assessment(HealthState.STALLED, f"{headline}: {why}", waited_for, culprit=culprit)
 
@@ -225,7 +226,8 @@ def stall_cost_s(job: Job, cost: CostView) -> float:
 
 def cost_view(job: Job, now: float) -> CostView:
     """Return a summary of the training time lost to failures, departures and stalls."""
-    cost, settled_s = job.incidents.cost(now), job.health.stall_cost_s
+    cost = job.incidents.cost(now)
+    settled_s = job.health.stall_cost_s
     stalled_s = settled_s + stall_cost_s(job, cost)
     if not stalled_s or not cost.observed_s:
         return cost
@@ -238,7 +240,9 @@ def cost_view(job: Job, now: float) -> CostView:
 
 
 def health_view(job: Job, now: float) -> HealthView:
-    health, progress, stall = job.health, job.health.progress, job.health.stall
+    health = job.health
+    progress = job.health.progress
+    stall = job.health.stall
     state, reason, waited_for, *_ = assess(job, now)
     since = health.state_since if state is health.state and health.state_since is not None else now
     return HealthView(

@@ -50,7 +50,9 @@ class Batches:
     def on_commit(self) -> set[str]:
         """Reset for the next step. Return the replicas whose errors were not explained by a bad batch."""
         trials = [failures for batch, failures in self._failures.items() if batch not in self.bad]
-        self.shift, self.bad, self._failures = 0, {}, {}
+        self.shift = 0
+        self.bad = {}
+        self._failures = {}
         return {name for failures in trials for name in failures.failed_on}
 
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:

@@ -55,7 +55,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
             # This member's state can be restored from its snapshots or checkpoints, so it is safe to evict
             # the member even if all waiting peers are out of date.
-            waited_s, limit_s = first.progress_timeout_s, 0.0
+            waited_s = first.progress_timeout_s
+            limit_s = 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
             # A member that warms up slowly could be evicted every time it rejoins. After an eviction during
             # warmup, double the timeout for the member's next warmup.

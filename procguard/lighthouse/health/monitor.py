@@ -58,7 +58,8 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
 BLOCKED_S = 0.4
 """The data path is probed once all members have been blocked for this long."""
-OVERDUE_S, OVERDUE_MULTIPLIER = 2.0, 3.0
+OVERDUE_S = 2.0
+OVERDUE_MULTIPLIER = 3.0
 """A step is overdue after ``max(OVERDUE_S, OVERDUE_MULTIPLIER * usual step time)`` seconds.
 
 An overdue step triggers a probe even if some ranks report that they are still computing. Such a rank may
@@ -72,7 +73,8 @@ A rank does not accept connections during a collective, so unlimited probes coul
 PROBE_PAUSE_S = 0.5
 HEAL_COOLDOWN_S = 1.0
 """No probe starts if a heal has made progress this recently, because a heal may saturate the network."""
-STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
+STRAGGLING_S = 5.0
+STRAGGLING_STEPS = 30
 """A member must be a straggler for at least this many seconds and this many steps before it is evicted."""
 STACK_TRACE_REQUEST_ID = 0
 """The reserved request ID that makes a ``Diagnose`` message ask for a stack trace instead of a probe."""
@@ -123,13 +125,15 @@ class HealthMonitor:
         self, job: Job, member: Member, participant: Participant, now: float
     ) -> Participant:
         """Record a quorum request. Return it without its step report, which the other members do not need."""
-        record, report = member.health, participant.report
+        record = member.health
+        report = participant.report
         if report is not None:
             participant = Participant(*participant[:-1])
         is_new = record.request is None or record.request.round != participant.round
         if is_new and record.must_heal and record.request is not None:
             record.must_heal = participant.step == record.request.step and not (report and report.has_healed)
-        record.request, record.report = participant, report
+        record.request = participant
+        record.report = report
         if is_new:
             record.asked_at = now
             if record.quarantine is not None and report is not None:
@@ -197,7 +201,8 @@ class HealthMonitor:
 
     def on_quorum_formed(self, job: Job, quorum: Quorum, now: float) -> None:
         """Record a new quorum. Call this before updating ``Member.answer`` and ``Job.last_quorum``."""
-        health, last = job.health, job.health.quorum
+        health = job.health
+        last = job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
             return  # the job has ended, so its members exit without training
@@ -215,7 +220,8 @@ class HealthMonitor:
                 for slot in member.slots.values():
                     # Healing replaces the state that caused the non-finite gradients, so reset their count.
                     slot.nonfinite_steps = 0
-        health.quorum, health.formed_at = quorum, now
+        health.quorum = quorum
+        health.formed_at = now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:
             self._probing[job].rounds = min(1, self._probing[job].rounds)
@@ -284,12 +290,15 @@ class HealthMonitor:
             member.health.eviction = blame if is_safe else None
 
     def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
-        health, progress = job.health, job.health.progress
+        health = job.health
+        progress = job.health.progress
         if len(members) < 2 or health.quorum is None:
             return
         probing = self._probing.setdefault(job, _ProbeState())
         if probing.commits != progress.commits:
-            probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
+            probing.commits = progress.commits
+            probing.rounds = 0
+            probing.next_at = 0.0
             probing.failed = frozenset()
         if self._options.quarantine_after:
             abort_if_link_broken(job, members, self._outbox)
@@ -332,10 +341,8 @@ class HealthMonitor:
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
         if failed is not None:
-            job.health.failed_links, job.health.probed_commits = (
-                confirmed_failures(failed, probing.failed),
-                commits,
-            )
+            job.health.failed_links = confirmed_failures(failed, probing.failed)
+            job.health.probed_commits = commits
             if failed and not job.health.failed_links:
                 probing.next_at = now
             probing.failed = failed
@@ -343,7 +350,9 @@ class HealthMonitor:
                 abort_if_link_broken(job, quorum_members(job), self._outbox)
 
     def _record_assessment(self, job: Job, assessment: Assessment, now: float) -> None:
-        health, progress, state = job.health, job.health.progress, assessment.state
+        health = job.health
+        progress = job.health.progress
+        state = assessment.state
         if assessment.pauses_stall_detection and health.checked_at is not None:
             progress.pause(now - health.checked_at, now)
             if state is HealthState.PAUSED:
@@ -370,10 +379,12 @@ class HealthMonitor:
             states = {"state": state.name.lower(), "previous_state": health.state.name.lower()}
             self._outbox.alert("health_changed", text, job.job_id, "", progress.step, level, **states)
         if state is not health.state or health.state_since is None:
-            health.state, health.state_since = state, now
+            health.state = state
+            health.state_since = now
 
     def _track_stall(self, job: Job, assessment: Assessment, now: float) -> None:
-        health, name = job.health, "".join(assessment.waited_for[:1])
+        health = job.health
+        name = "".join(assessment.waited_for[:1])
         if health.stall is None:
             gap_s = health.progress.gap_s(now)
             began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
@@ -397,7 +408,8 @@ class HealthMonitor:
     def on_vitals(self, peer: bytes, vitals: Vitals, now: float) -> None:
         """Record a rank's health metrics, such as its compute time per step."""
         if (slot := self._members.by_token.get(vitals.token)) is not None:
-            slot.compute_us, slot.nonfinite_steps = vitals.compute_us, vitals.nonfinite_steps
+            slot.compute_us = vitals.compute_us
+            slot.nonfinite_steps = vitals.nonfinite_steps
             slot.saved = (vitals.saved, now) if vitals.saved else None
 
     def on_diagnosis(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
@@ -411,7 +423,8 @@ class HealthMonitor:
             self._probes.receive(slot, diagnosis, now)
         elif stall is not None:
             is_first = not stall.stack_replica_id
-            stall.stack, stall.stack_replica_id = diagnosis.stack, slot.member.replica_id
+            stall.stack = diagnosis.stack
+            stall.stack_replica_id = slot.member.replica_id
             if is_first and assess(job, now).state is HealthState.STALLED:
                 add_stall(job, stall.incident.replica_id, stall.incident.reason, now)
 

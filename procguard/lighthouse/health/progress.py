@@ -38,7 +38,8 @@ class History:
     def sample(self, commits: int, replicas: int, step_s: float, now: float) -> None:
         if self._start is None:
             self._start = now, commits
-        duration_s, steps = now - self._start[0], commits - self._start[1]
+        duration_s = now - self._start[0]
+        steps = commits - self._start[1]
         if duration_s < self._width_s or (not steps and duration_s < 2 * step_s):
             return
         self._intervals.append(_Interval(now, duration_s, steps, replicas))
@@ -98,12 +99,15 @@ class Progress:
 
     def resume(self, step: int, replicas: int, now: float) -> None:
         """Start tracking a quorum that formed before the lighthouse restarted."""
-        self.step, self.replicas, self._seen_size = step, replicas, replicas
+        self.step = step
+        self.replicas = replicas
+        self._seen_size = replicas
         self._gap_start = now
 
     def on_quorum_formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
         """Record a new quorum that starts at ``step``, which may roll the job back."""
-        self.step, self.replicas = step, replicas
+        self.step = step
+        self.replicas = replicas
         self._seen_size = max(self._seen_size, replicas)
         if self._gap_start is None:
             self._gap_start = now
@@ -138,7 +142,9 @@ class Progress:
         self.step, self.commits = step, self.commits + steps
         self._gap_start = self.committed_at = now
         self.longest_job_idle_s = 0.0
-        self.has_committed, self._is_disrupted, self.failed_in_a_row = True, False, 0
+        self.has_committed = True
+        self._is_disrupted = False
+        self.failed_in_a_row = 0
 
     @property
     def step_s(self) -> float | None:

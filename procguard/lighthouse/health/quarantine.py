@@ -125,7 +125,8 @@ class Quarantines:
     ) -> list[Member]:
         """Quarantine as many of the blamed members as is safe. Returns the members that remain."""
         for member in [member for member in members if member.replica_id in blamed]:
-            name, blame = member.replica_id, blamed[member.replica_id]
+            name = member.replica_id
+            blame = blamed[member.replica_id]
             others = [other for other in members if other is not member]
             cleared = quarantined_because_of(job, name) if blame.fault is Fault.UNREACHABLE else []
             if can_continue(job, [*others, *cleared]):
@@ -135,13 +136,15 @@ class Quarantines:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
                     other.health.score = other.health.strikes = 0
             elif can_force_heal(member, blame, [m for m in others if m.replica_id not in blamed], now):
-                member.health.must_heal, member.health.forced_heal_at = True, now
+                member.health.must_heal = True
+                member.health.forced_heal_at = now
                 text = f"Replica {name} loads a peer's state, in case its own is corrupt: {blame.reason}"
                 self._outbox.log(text, job.job_id, name, logging.WARNING)
         return members
 
     def _quarantine(self, job: Job, member: Member, blame: Blame, now: float) -> None:
-        record, health = member.health, job.health
+        record = member.health
+        health = job.health
         if now - record.readmitted_at > FORGET_STRIKES_S:
             record.strikes = 0
         record.was_quarantined_for_errors = blame.fault is Fault.ERROR
@@ -158,7 +161,8 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
-        record, quarantine = member.health, member.health.quarantine
+        record = member.health
+        quarantine = member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
         quarantine.strikes += 1
@@ -181,7 +185,8 @@ class Quarantines:
         Probation means that fewer failed steps than usual are enough for another quarantine. A member that
         was quarantined for reporting errors is exempt from probation.
         """
-        record, quarantine = member.health, member.health.quarantine
+        record = member.health
+        quarantine = member.health.quarantine
         assert quarantine is not None
         quarantine.incident.ended_at = record.readmitted_at = now
         record.quarantine = None

@@ -49,7 +49,8 @@ class HealthIncident:
 
     def view(self, now: float) -> HealthIncidentView:
         duration_s = None if self.ended_at is None else self.ended_at - self.began_at
-        reason, age_s = self.reason[:REASON_MAX], now - self.began_at
+        reason = self.reason[:REASON_MAX]
+        age_s = now - self.began_at
         return HealthIncidentView(
             self.number, self.kind, self.replica_id, reason, self.step, age_s, duration_s
         )

@@ -54,7 +54,8 @@ class Review:
 
     def run(self, job: Job, members: list[Member], now: float) -> None:
         """Quarantine members that keep failing. Call this once before each quorum, with its ``members``."""
-        health, last = job.health, job.health.quorum
+        health = job.health
+        last = job.health.quorum
         assert last is not None
         survivors = [member for member in members if member.answer is last]
         self._credit_commits(job, survivors)
@@ -82,10 +83,8 @@ class Review:
 
     def _credit_commits(self, job: Job, members: Sequence[Member]) -> None:
         health = job.health
-        commits, health.reviewed_commits = (
-            health.progress.commits - health.reviewed_commits,
-            health.progress.commits,
-        )
+        commits = health.progress.commits - health.reviewed_commits
+        health.reviewed_commits = health.progress.commits
         if not commits:
             return
         at_fault = health.batches.on_commit()
@@ -109,13 +108,16 @@ class Review:
         """
         if record.was_quarantined_for_errors:
             record.errors += self._limit + record.extra_errors
-            record.strikes, record.was_quarantined_for_errors = 0, False
+            record.strikes = 0
+            record.was_quarantined_for_errors = False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
-        record.errors, record.has_tried_healing = 0, False
+        record.errors = 0
+        record.has_tried_healing = False
 
     def _score_wrong_results(self, job: Job, reports: Mapping[str, StepReport]) -> dict[str, Blame]:
         """Count the wrong results that repeats have proven. Return the members that should be quarantined."""
-        over_limit, commits = {}, job.health.progress.commits
+        over_limit = {}
+        commits = job.health.progress.commits
         for name in [name for name, report in reports.items() if report.had_wrong_result]:
             record = job.members[name].health
             recent = [each for each in record.wrong_results if commits - each < FORGET_WRONG_RESULT_COMMITS]

@@ -29,7 +29,8 @@ def find_stragglers(
     usual_s = median_low(compute_s.values())
     found = {}
     for name, seconds in compute_s.items():
-        factor, excess_s = seconds / usual_s, seconds - usual_s
+        factor = seconds / usual_s
+        excess_s = seconds - usual_s
         cost = excess_s / max(step_s, seconds)
         is_slow = factor >= (SLOWDOWN_TO_RECOVER if name in current_stragglers else SLOWDOWN_MIN)
         if is_slow and excess_s >= EXCESS_S_MIN and cost >= COST_MIN:

@@ -57,7 +57,8 @@ class _JobAccount:
         launcher = self.launchers.setdefault(token, _Launcher())
         self.launchers.move_to_end(token)
         self.heard_at = launcher.heard_at = now
-        launcher.standing, launcher.is_leaving = report.standing, report.is_leaving
+        launcher.standing = report.standing
+        launcher.is_leaving = report.is_leaving
         reporter = self.launchers.get(self.reporter)
         if reporter is None or reporter.standing < launcher.standing:
             self.reporter = token
@@ -74,15 +75,20 @@ class Accounts:
     def __init__(
         self, options: LighthouseOptions, jobs: dict[str, Job], runs: Mapping[str, Run], outbox: Outbox
     ) -> None:
-        self._options, self._jobs, self._runs, self._outbox = options, jobs, runs, outbox
+        self._options = options
+        self._jobs = jobs
+        self._runs = runs
+        self._outbox = outbox
         self._accounts: dict[str, _JobAccount] = {}
 
     def report(self, job_id: str, token: str, report: AccountReport, now: float) -> AccountReceipt:
         job = self._accounts.setdefault(job_id, _JobAccount())
-        launcher, granted = job.hear(token, report, now), []
+        launcher = job.hear(token, report, now)
+        granted = []
         if token == job.reporter:
             if report.account and not launcher.ended_by and (launcher.standing or job.account is None):
-                job.account, job.account_at = report.account, now
+                job.account = report.account
+                job.account_at = now
             granted = [each.key for each in report.alerts if self._grant(job, token, each, report)]
         delivered = [*islice(reversed(job.delivered), KEYS_MAX - 1)][::-1]
         receipt = AccountReceipt(

@@ -12,7 +12,8 @@ from procguard.system.text import abridge
 from procguard.wire.feed_messages import CAUSE_MAX, NOTE_KINDS, EventKind, FeedAnswer, FeedEvent, FeedRequest
 from procguard.wire.messages import Incarnation
 
-EVENTS_MAX, PAGE_MAX = 10_000, 250
+EVENTS_MAX = 10_000
+PAGE_MAX = 250
 WRITER_SILENT_S = 5.0
 """Another launcher stores the report once its writer has been silent for this long."""
 
@@ -52,14 +53,17 @@ class Feed:
         for entry in filter(None, [self._commit, (now, event)]):
             self._events.append(entry)
             self._count += 1
-        self._commit, self._keeps_commit, self._active_at = None, event.kind is not EventKind.COMMIT, now
+        self._commit = None
+        self._keeps_commit = event.kind is not EventKind.COMMIT
+        self._active_at = now
 
     def commit(self, step: int, replicas: int, now: float) -> None:
         event = FeedEvent(EventKind.COMMIT, step, seconds=self.paused_s, replicas=replicas)
         if self._keeps_commit:
             self.add(event, now)
         else:
-            self._commit, self._active_at = (now, event), now
+            self._commit = (now, event)
+            self._active_at = now
 
     def add_notes(self, request: FeedRequest, now: float) -> None:
         for key, note in request.notes:
@@ -76,7 +80,8 @@ class Feed:
             self._server = request.token, request.lighthouse_host
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S
         if request.can_write and (request.is_writer or is_free):
-            self._writer, self._writer_at = request.token, now
+            self._writer = request.token
+            self._writer_at = now
         dropped = self._count - len(self._events)
         first = min(max(dropped, request.position if request.feed == name else 0), self._count)
         page = [*islice(reversed(self._events), self._count - first)][::-1][:PAGE_MAX]

@@ -35,7 +35,8 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
         # An exit report can name a later step than the last heartbeat did.
         feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
-    sources, outvoted = _heal_sources(quorum), outvoted_among(quorum.participants, None)
+    sources = _heal_sources(quorum)
+    outvoted = outvoted_among(quorum.participants, None)
     for name, incarnation in members.items():
         if feed.members.get(name) != incarnation:
             feed.stopping.discard((name, incarnation))
@@ -47,12 +48,14 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
             feed.add(event._replace(detail=sources.get(name, "")), now)
     feed.add(_event(EventKind.QUORUM, job, None, ""), now)
     _add_diverged_survivors(job, quorum, now)
-    feed.members, feed.has_lost_member = members, False
+    feed.members = members
+    feed.has_lost_member = False
 
 
 def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: float) -> None:
     """``slot`` is the rank that failed or left, if the cause is a single rank."""
-    feed, cause = job.feed(now), notice.cause
+    feed = job.feed(now)
+    cause = notice.cause
     if notice.has_finished:
         feed.finished_step = notice.step
     # A replica that is stopped while it starts up cannot leave gracefully.
@@ -114,7 +117,8 @@ def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float)
 
 def _add_diverged_survivors(job: Job, quorum: Quorum, now: float) -> None:
     """Report if only diverged replicas have the newest state, which thereby becomes the job's."""
-    feed, holders = job.feed(now), _up_to_date(quorum)
+    feed = job.feed(now)
+    holders = _up_to_date(quorum)
     if {*holders} <= feed.diverged.intersection(outvoted_among(quorum.participants, None)):
         for name in holders:
             feed.diverged.remove(name)
@@ -128,7 +132,8 @@ def add_stall(job: Job, name: str, reason: str, now: float) -> None:
 
 
 def _event(kind: EventKind, job: Job, member: Member | None, text: str, seconds: float = 0.0) -> FeedEvent:
-    progress, stall = job.health.progress, job.health.stall
+    progress = job.health.progress
+    stall = job.health.stall
     name = member.replica_id if member else ""
     hosts = sorted({slot.process.host for slot in member.slots.values()})[:HOSTS_MAX] if member else ()
     line = _own_frame(stall.stack) if stall and stall.stack_replica_id == name else ""

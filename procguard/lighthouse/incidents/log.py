@@ -186,7 +186,8 @@ class IncidentLog:
         """Record a quorum, whether or not its members have changed."""
         step = max([participant.step for participant in quorum.participants])
         if self._run_started_at is None:
-            self._run_started_at, self._times = now, StepTimes()
+            self._run_started_at = now
+            self._times = StepTimes()
         self._empty_since = None
         if self._open:
             self._charge(step, now)
@@ -195,22 +196,23 @@ class IncidentLog:
         self._executed_steps += max(0, step - self._committed_step)
         for incident in self._open:
             if incident.quorum_at is None:
-                incident.quorum_at, incident.executed_at_quorum = now, self._executed_steps
+                incident.quorum_at = now
+                incident.executed_at_quorum = self._executed_steps
         self._quorum, self._quorum_start_step, self._committed_step, self._executed_at_quorum = (
             quorum,
             step,
             step,
             self._executed_steps,
         )
-        self._progress_at, self._requested_at, self._discarded_step = now, None, None
+        self._progress_at = now
+        self._requested_at = None
+        self._discarded_step = None
         self._times.record(step, self._productive_s(now))
 
     def _was_in_quorum(self, notice: Notice, last_quorum: QuorumClaim | None) -> bool:
         if last_quorum is not self._cached_quorum:
-            self._cached_quorum, self._cached_quorum_members = (
-                last_quorum,
-                frozenset(last_quorum.members if last_quorum else ()),
-            )
+            self._cached_quorum = last_quorum
+            self._cached_quorum_members = frozenset(last_quorum.members if last_quorum else ())
         return (notice.replica_id, notice.incarnation) in self._cached_quorum_members
 
     def _record_commit(self, replica_id: str, step: int, now: float) -> None:
@@ -220,7 +222,8 @@ class IncidentLog:
             if self._run_started_at is None and self._committed_step:
                 self._run_started_at = now
             self._executed_steps += step - self._committed_step
-            self._committed_step, self._progress_at = step, now
+            self._committed_step = step
+            self._progress_at = now
             self._times.record(step, self._productive_s(now))
         if self._quorum is None or step <= self._quorum_start_step:
             return
@@ -229,7 +232,8 @@ class IncidentLog:
             incident.healed_steps = self._executed_at_quorum + 1 - incident.executed_at_quorum
         for incident in self._open:
             if incident.quorum_at is not None:
-                incident.step_at, incident.next_step = now, self._quorum_start_step + 1
+                incident.step_at = now
+                incident.next_step = self._quorum_start_step + 1
         self._open = [incident for incident in self._open if incident.step_at is None]
 
     # --- cost accounting

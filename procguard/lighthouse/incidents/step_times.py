@@ -36,7 +36,8 @@ class StepTimes:
         if not self._steps or step <= self._steps[0]:
             return self._seconds[0] if self._seconds else 0.0
         index = bisect_right(self._steps, step)
-        mark, seconds = self._steps[index - 1], self._seconds[index - 1]
+        mark = self._steps[index - 1]
+        seconds = self._seconds[index - 1]
         next_mark, next_seconds = (
             (self._steps[index], self._seconds[index]) if index < len(self._steps) else self._last
         )

@@ -102,7 +102,8 @@ class Launch(Generic[M]):
         self.restored_at: float | None = None
         if previous is not None:
             last = previous.current_record()
-            self.record.lost_steps, self.record.last_rollback = last.lost_steps, last.last_rollback
+            self.record.lost_steps = last.lost_steps
+            self.record.last_rollback = last.last_rollback
             if last.finishers:
                 self.previous_step = last.step
             else:
@@ -126,7 +127,8 @@ class Launch(Generic[M]):
         return self.holders.get(member.replica_id) is member and not member.has_exited
 
     def take_feed(self, now: float) -> Feed:
-        feed, self.early_feed = self.early_feed or Feed(now), None
+        feed = self.early_feed or Feed(now)
+        self.early_feed = None
         return feed
 
     def is_obsolete(self, group: str) -> bool:

@@ -25,7 +25,8 @@ class Launchers:
         self._join_timeout_s = join_timeout_s
         self._members = members
         self._launches = members.launches
-        self._ids, self._first_epoch = ids, ids.epoch
+        self._ids = ids
+        self._first_epoch = ids.epoch
         self._outbox = outbox
 
     def report(self, peer: bytes, report: LaunchReport, now: float) -> None:
@@ -90,7 +91,8 @@ class Launchers:
         A launcher that first reports after the job has finished is ambiguous. Its node may have started late,
         or the user may be running the job again.
         """
-        launches, latest = self._launches, self._launches.latest.get(report.job_id)
+        launches = self._launches
+        latest = self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
         if named is not None and report.last_outcome_view is None and _is_requeued(named, now):
             launches.forget(report.job_id, report.launch_id)

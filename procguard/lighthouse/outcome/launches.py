@@ -117,12 +117,11 @@ class Launches:
                 last.has_exited = True
             elif launch.is_holder(last):
                 launch.holders[member.replica_id] = member
-                member.step, member.is_restarting = last.step, last.is_restarting
+                member.step = last.step
+                member.is_restarting = last.is_restarting
         if is_new:
-            origin, departure = (
-                member.provenance or _NO_PROVENANCE,
-                launch.record.departures.get(member.group),
-            )
+            origin = member.provenance or _NO_PROVENANCE
+            departure = launch.record.departures.get(member.group)
             # The replica's previous process may be on record as having finished training. If it was then
             # killed, for example by a signal, the training still counts as finished. If the script itself
             # returned an error code, it has declared failure. Without a launcher, these cases look the same,
@@ -147,18 +146,21 @@ class Launches:
             return launch
         following = self._begin(job_id, launch)
         if origin.launch_id:
-            following.previous_phase, following.nodes = launch.record, launch.nodes
+            following.previous_phase = launch.record
+            following.nodes = launch.nodes
             following.record.replicas = launch.record.replicas
             self._by_id |= {key: following for key, each in self._by_id.items() if each is launch}
         return following
 
     def _assign(self, member: Member, launch: Launch[Member]) -> None:
-        member.launch, launch.record.has_members = launch, True
+        member.launch = launch
+        launch.record.has_members = True
         _insert_bounded(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
     def departed(self, member: Member, reason: LeaveReason, is_main: bool | None = None) -> None:
         """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica."""
-        launch, attempt = member.launch, (member.provenance or _NO_PROVENANCE).attempt
+        launch = member.launch
+        attempt = (member.provenance or _NO_PROVENANCE).attempt
         if launch is None:
             return
         if member.has_exited:
@@ -168,7 +170,8 @@ class Launches:
             started[1].update(member.slots)
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
         reason = reason or _DEFAULT_LEAVE_REASONS[0 if missed_drain else member.stop_scope]
-        was_holder, member.has_exited = launch.is_holder(member), True
+        was_holder = launch.is_holder(member)
+        member.has_exited = True
         record = launch.current_record()
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
@@ -190,14 +193,16 @@ class Launches:
         """Decide whether a quorum may form now. Unless the result is ``Waiting``, the caller must form it."""
         members = [job.members[each.replica_id] for each in participants]
         launch = self._launch_for(job, members)
-        step, reached = max([each.step for each in participants]), _reached_step(job, launch)
+        step = max([each.step for each in participants])
+        reached = _reached_step(job, launch)
         is_retry = _is_retry(launch, members, step, reached)
         if _are_late(job, launch, participants):
             if _obey_rejection(members):
                 return self._reject_late(job, launch, members, now)
             # These replicas arrived after the job ended, but they run an older version of ProcGuard that
             # would ignore a rejection and train anyway. Track their training as a new launch.
-            launch, reached = self._begin(job.job_id, launch), 0
+            launch = self._begin(job.job_id, launch)
+            reached = 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._wait_for_newer_state(job, launch, members, step, now)):
             return waiting
@@ -267,7 +272,8 @@ class Launches:
     def _start(
         self, job: Job, launch: Launch[Member], members: Sequence[Member], step: int, lost: int
     ) -> QuorumStart:
-        record, start = launch.record, QuorumStart()
+        record = launch.record
+        start = QuorumStart()
         record.resumed(step, lost, _why_lost(launch, members, step) if lost else "")
         if lost:
             start = QuorumStart(
@@ -286,7 +292,9 @@ class Launches:
         launch.synced = {each for each in members if 0 < step <= each.step or each in stayed}
         if not record.is_final:
             launch.synced_at_finish = set()
-        launch.has_trained, launch.previous_step, launch.waiting_since = True, 0, inf
+        launch.has_trained = True
+        launch.previous_step = 0
+        launch.waiting_since = inf
         for member in members:
             if member.launch is not launch:
                 self._assign(member, launch)
@@ -301,7 +309,8 @@ def _is_late_rank(launch: Launch[Member], member: Member, rank: int) -> bool:
 
     That happens if they resume from the final checkpoint, and so need no quorum.
     """
-    origin, last = member.provenance or _NO_PROVENANCE, launch.record.departures.get(member.group)
+    origin = member.provenance or _NO_PROVENANCE
+    last = launch.record.departures.get(member.group)
     attempt, ranks = launch.started_ranks.get(member.group, ("", set()))
     if not (origin.launch_id and ranks and last and last.reason is LeaveReason.FINISHED):
         return False
@@ -365,7 +374,8 @@ def _are_late(job: Job, launch: Launch[Member], participants: Sequence[Participa
     if not launch.current_record().is_final:
         return False
     members = [job.members[each.replica_id] for each in participants]
-    step, reached = max([each.step for each in participants]), _reached_step(job, launch)
+    step = max([each.step for each in participants])
+    reached = _reached_step(job, launch)
     continues = any(each.round > 1 and each.step >= reached for each in participants)
     return not (continues or _is_retry(launch, members, step, reached))
 

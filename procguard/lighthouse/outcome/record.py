@@ -103,7 +103,8 @@ class JobRecord:
         """Apply a launcher's report about a group. Idempotent."""
         if not self.has_members:
             self.step = max(self.step, report.step or 0)
-        last, stated = self.departures.get(report.group), report.departure
+        last = self.departures.get(report.group)
+        stated = report.departure
         if stated is not None and stated.group != report.group:
             self.depart(stated)
             stated = None
@@ -157,7 +158,8 @@ class JobRecord:
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
-            self.lost_steps, self.last_rollback = known.lost_steps, known.last_loss
+            self.lost_steps = known.lost_steps
+            self.last_rollback = known.last_loss
         if is_whole_job_stopped(known):
             self._stopped_at = max(self._stopped_at, known.step)
         for departure in known.departures:

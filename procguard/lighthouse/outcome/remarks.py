@@ -12,7 +12,8 @@ REMARKS_MAX = 64
 def remarks(launch: Launch[Member], replicas: int) -> tuple[str, ...]:
     """Name the replicas that no launcher has started, and the source of a stop of the job."""
     reported = {group for node in launch.nodes.values() for group in node.running}
-    stop, added = "", []
+    stop = ""
+    added = []
     for member in launch.members.values():
         # After a takeover, a replica can reconnect before its launcher does.
         may_be_reported = member.group in reported or len(reported) < replicas

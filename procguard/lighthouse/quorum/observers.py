@@ -56,7 +56,10 @@ class Observers:
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
-        self._wait_s, self._members, self._ids, self._outbox = wait_s, members, ids, outbox
+        self._wait_s = wait_s
+        self._members = members
+        self._ids = ids
+        self._outbox = outbox
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
     def handle_request(

@@ -109,7 +109,8 @@ class QuorumRequests:
         if participant.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
             if to != member.answered_to or now >= member.answered_at + _estimate_send_time_s(member.answer):
-                member.answered_to, member.answered_at = to, now
+                member.answered_to = to
+                member.answered_at = now
                 self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))
             return
         if is_outdated:
@@ -125,7 +126,8 @@ class QuorumRequests:
             job.requests_missing -= 1
         self._outbox.defer(self._record_request, job, member, request, member.answer, is_new, now)
         member.has_requested = True
-        member.request, member.request_expires_at = participant, now + request.ttl_s
+        member.request = participant
+        member.request_expires_at = now + request.ttl_s
         member.step = participant.step
         if job.requests_missing <= 0 or participant.shrink_only or job.has_standing_quorum:
             self._members.mark_changed(job.job_id)
@@ -151,12 +153,16 @@ class QuorumRequests:
             stops, reason = max(
                 (member.stop_scope, member.stop_reason), (participant.stops, participant.stop_reason)
             )
-            member.stop_scope, member.stop_reason, member.stop_sent_step = stops, reason, participant.step
+            member.stop_scope = stops
+            member.stop_reason = reason
+            member.stop_sent_step = participant.step
             self._members.mark_changed(member.job_id)
             if stops is StopScope.JOB:  # peers receive the stop request with their next quorum
                 for other in self._members.jobs[member.job_id].live():
                     if other.stop_scope is not StopScope.JOB and not other.is_leaving:
-                        other.stop_scope, other.stop_reason, other.stop_sent_step = stops, reason, None
+                        other.stop_scope = stops
+                        other.stop_reason = reason
+                        other.stop_sent_step = None
         self._outbox.defer(self._timers.stop, Timer.REQUEST, member)
         self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
         if member.request is not None:
@@ -376,7 +382,8 @@ class QuorumRequests:
             peers.append(member.request_peer)
             member.answered_round = participant.round
             member.answer = quorum
-            member.answered_to, member.answered_at = (member.request_peer, self._ids.epoch), now
+            member.answered_to = (member.request_peer, self._ids.epoch)
+            member.answered_at = now
             member.end_request(now)
         self._outbox.effects.append(SendMessage(tuple(peers), QuorumFormed(self._ids.epoch, quorum)))
 
@@ -397,7 +404,8 @@ class QuorumRequests:
             add_divergence(job, quorum, divergence, now)
 
     def _report_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
-        job.divergence, job.diverged_at = divergence, now
+        job.divergence = divergence
+        job.diverged_at = now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
             f"Replicas of job {job.job_id} have diverged: {divergence}", job.job_id, level=logging.WARNING
@@ -414,7 +422,8 @@ def _estimate_send_time_s(quorum: Quorum) -> float:
 
 
 def _is_reusable(participants: Sequence[Participant]) -> bool:
-    step, committed_in = participants[0].step, participants[0].committed_in
+    step = participants[0].step
+    committed_in = participants[0].committed_in
     for each in participants:
         if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:
             return False
@@ -456,7 +465,8 @@ def _with_stop_requests(job: Job, requests: Sequence[Participant]) -> tuple[Part
         keeps_training = member.stop_sent_step is not None and participant.step > member.stop_sent_step
         if member.stop_scope > participant.stops and not keeps_training:
             participant = participant._replace(stops=member.stop_scope, stop_reason=member.stop_reason)
-        member.stop_scope, member.stop_reason = participant.stops, participant.stop_reason
+        member.stop_scope = participant.stops
+        member.stop_reason = participant.stop_reason
         member.stop_sent_step = participant.step if participant.stops else None
         participants.append(participant)
     return tuple(participants)

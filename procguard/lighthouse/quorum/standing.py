@@ -113,7 +113,8 @@ class StandingQuorum:
         Returns the ``Regroup`` message to broadcast, or None if an earlier message is sufficient.
         """
         if not self.is_over:
-            self.is_over, self._over_at = True, now
+            self.is_over = True
+            self._over_at = now
         known = self.regroup
         if (
             known is not None
@@ -154,7 +155,8 @@ class StandingQuorum:
 
     def _steps_until_notified(self, now: float) -> int:
         """Estimate how many steps will complete before a message sent now has reached every member."""
-        (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
+        (first_at, first) = self._steps[0]
+        (last_at, last) = self._steps[-1]
         if last == first:  # the step time is unknown, so assume that this step is almost done
             return int(self._notify_s / (now - first_at)) + 1
         # Measure over at least one heartbeat interval, because two samples can be almost simultaneous.

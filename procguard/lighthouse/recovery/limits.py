@@ -12,12 +12,14 @@ RETRY_S_MAX = 900.0
 PAUSES_S = (0.0, 5.0, 10.0, 20.0, 40.0, 60.0)
 """The pause after each failure of an incident. The last one repeats."""
 PAUSE_S_MIN = 1.0
-MAX_RESTARTS, STALLED_RESTARTS = "--max-restarts", "--stalled-restarts"
+MAX_RESTARTS = "--max-restarts"
+STALLED_RESTARTS = "--stalled-restarts"
 
 
 def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
     """Add an attempt's time and steps, however it has ended."""
-    step, incident = report.last_step, history.incident
+    step = report.last_step
+    incident = history.incident
     is_new_step = step is not None and (history.highest_step is None or step > history.highest_step)
     if is_new_step:
         history = history._replace(highest_step=step, trained_s=history.trained_s + report.trained_s)

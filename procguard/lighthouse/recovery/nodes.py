@@ -24,7 +24,8 @@ FAILURES_MAX = 2
 EXPIRY_S = 24 * 3600.0
 """The training time after which a node without a new failure is no longer unwanted."""
 TRIAL_S_MIN = 600.0
-LINKS_MAX, ACTIONS_MAX = 1_000, 5
+LINKS_MAX = 1_000
+ACTIONS_MAX = 5
 
 
 class Cluster(NamedTuple):
@@ -83,7 +84,8 @@ def with_failure(
     """
     if origin.links:
         return history._replace(links=(*history.links, *origin.links))
-    node, trial = origin.node, history.trial
+    node = origin.node
+    trial = history.trial
     history = history._replace(suspects=(*(name for name in history.suspects if name != node), node))
     # A script that needs hours to fail again, such as by leaking memory, gets a longer trial.
     length_s = max(TRIAL_S_MIN, 2 * ran_s)
@@ -115,14 +117,16 @@ def place(history: NodeHistory, cluster: Cluster) -> Placement:
             unwanted.setdefault(exclusion.node, exclusion)
     excluded = tuple(unwanted.values())[: max(0, len(cluster.ready) - cluster.min_nodes)]
     left_out = {exclusion.node for exclusion in excluded}
-    members, recency = set(cluster.members), _recency(history)
+    members = set(cluster.members)
+    recency = _recency(history)
     wanted = [name for name in cluster.ready if name not in left_out]
     wanted.sort(key=lambda name: -1 if name in members else recency.get(name, 0))
     nodes = tuple(wanted[: cluster.max_nodes])
 
     for text in _describe(history.excluded, excluded, nodes, cluster):
         history = _with_action(history, text)
-    live, outside = cluster.hosts, cluster.hosts.keys() - set(nodes)
+    live = cluster.hosts
+    outside = cluster.hosts.keys() - set(nodes)
     history = history._replace(
         failures=tuple(name for name in history.failures if name in live),
         links=tuple(link for link in history.links if outside.intersection(link))[-LINKS_MAX:],
@@ -194,7 +198,8 @@ def _describe(
 
 def _listed(names: Collection[str], cluster: Cluster) -> str:
     """Call each node by its host, unless other nodes run there too."""
-    hosts, counts = cluster.hosts, Counter(cluster.hosts.values())
+    hosts = cluster.hosts
+    counts = Counter(cluster.hosts.values())
     return join_names(sorted(hosts[name] if counts[hosts.get(name, "")] == 1 else name for name in names))
 
 

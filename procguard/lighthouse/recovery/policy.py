@@ -45,7 +45,8 @@ class NextAttempt(NamedTuple):
 
 def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     """Return how and where the job runs next, or a decision that ends it."""
-    report, previous = _combined(attempt), attempt.decision
+    report = _combined(attempt)
+    previous = attempt.decision
     if attempt.has_failed:
         history = limits.with_failure(previous.history, report, attempt.restart_count)
     else:
@@ -195,7 +196,8 @@ def _end(reason: str, history: JobHistory, known: NodeHistory, cluster: Cluster)
 
 
 def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Decision:
-    history, previous = decision.history, attempt.decision
+    history = decision.history
+    previous = attempt.decision
     measures: list[tuple[str, str]] = []
     if decision.pause_s:
         cause = f"{history.incident.failures} attempts in a row have failed"

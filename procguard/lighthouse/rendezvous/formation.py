@@ -48,7 +48,8 @@ def reason_to_wait(
     """
     ready = [candidate for candidate in candidates if not candidate.suspect]
     missing = (*absent, *(candidate.name for candidate in candidates if candidate.suspect))
-    have, shown = len(ready), missing[:MISSING_SHOWN_MAX]
+    have = len(ready)
+    shown = missing[:MISSING_SHOWN_MAX]
     if have < limits.min_nodes:
         return RoundWaiting(RoundReason.TOO_FEW_NODES, have, limits.min_nodes, shown)
     if missing and not wait_expired:

@@ -70,7 +70,8 @@ class RendezvousRequests:
         slot = self._members.find(peer, report.token)
         if slot is None:
             return
-        job_id, name = slot.member.job_id, slot.member.replica_id
+        job_id = slot.member.job_id
+        name = slot.member.replica_id
         if not slot.member.live or slot.member.incarnation != report.incarnation:
             self._members.send_rejoin(peer, slot, report.incarnation)
             return
@@ -101,7 +102,8 @@ class RendezvousRequests:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
             self._members.mark_changed(job_id)
         elif name not in run.unanswered:
-            status, offer = run.status(self._ids.epoch, report.serial), run.nodes[name].offer
+            status = run.status(self._ids.epoch, report.serial)
+            offer = run.nodes[name].offer
             if status.waiting.reason is RoundReason.TOO_FEW_NODES and self._has_running_peer(offer):
                 # Like a spare, the node need not time out: ``node_list`` may regroup it after the next loss.
                 status = status._replace(waiting=status.waiting._replace(reason=RoundReason.GOES_ON))
@@ -136,10 +138,8 @@ class RendezvousRequests:
         views = {}
         for job_id, run in self.runs.items():
             nodes = run.round.nodes if run.round else ()
-            names, step = (
-                tuple([node.name for node in nodes]),
-                max([0, *(each.step for each in run.nodes.values())]),
-            )
+            names = tuple([node.name for node in nodes])
+            step = max([0, *(each.step for each in run.nodes.values())])
             views[job_id] = RunView(
                 run.status(self._ids.epoch), names, step, mirrored_step(run), run.round, run.drain_obstacle
             )
@@ -159,7 +159,8 @@ class RendezvousRequests:
 
     def evict_replaceable_nodes(self, lease: LeaseUpdate | None, now: float) -> None:
         for job_id in sorted(self.runs.keys() & self._members.jobs.keys()):
-            run, job = self.runs[job_id], self._members.jobs[job_id]
+            run = self.runs[job_id]
+            job = self._members.jobs[job_id]
             if self._timers.is_running(Timer.NODES_RECONNECT, job):
                 if lease is not None and is_predecessor_lost(run, lease):
                     self._timers.stop(Timer.NODES_RECONNECT, job)
@@ -321,7 +322,8 @@ def _apply_drains(job: Job, run: Run) -> None:
     for member in job.live():
         if member.stop_scope is StopScope.GROUP:
             run.drain(member.replica_id, member.stop_reason)
-            member.stop_scope, member.stop_reason = StopScope.NONE, ""
+            member.stop_scope = StopScope.NONE
+            member.stop_reason = ""
 
 
 def _change_messages(run: Run, before: RunStatus) -> list[str]:

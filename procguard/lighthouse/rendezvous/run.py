@@ -156,9 +156,12 @@ class Run:
             rejection = _check_offer(report.offer, self._other_offers(name))
             if rejection is not None:
                 return rejection
-        node.peer, node.serial = peer, report.serial
-        node.step, node.mirrored_step = report.step, report.mirrored_step
-        node.is_mirror_saved, node.has_handed_over = report.is_mirror_saved, report.has_handed_over
+        node.peer = peer
+        node.serial = report.serial
+        node.step = report.step
+        node.mirrored_step = report.mirrored_step
+        node.is_mirror_saved = report.is_mirror_saved
+        node.has_handed_over = report.has_handed_over
         if report.claim is not None:
             self._restore_round(report.claim)
         self.nodes[name] = node
@@ -191,12 +194,14 @@ class Run:
                 self._cancel_cause = self._cancel_cause._replace(shared_cause=report.origin.shared_cause)
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
-        node.offer, node.can_restart = report.offer, report.finish is not Finish.FINAL
+        node.offer = report.offer
+        node.can_restart = report.finish is not Finish.FINAL
         if report.offer is not None:
             if is_in_round:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
-            self.limits, node.host = report.offer.limits, report.offer.host
+            self.limits = report.offer.limits
+            node.host = report.offer.host
             node.attempt = report.attempt
             self.nodes[name] = self.nodes.pop(name)  # move the node to the end of the arrival order
 
@@ -222,8 +227,12 @@ class Run:
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
     def _begin_round(self, round: RoundAssignment) -> None:
-        self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
-        self._cancel_cause, self._purpose = CancelCause(), ""
+        self.round = round
+        self.cancel_reason = ""
+        self.failure = ""
+        self.is_failure_confirmed = False
+        self._cancel_cause = CancelCause()
+        self._purpose = ""
         self._history = round.history or NodeHistory()
         self._excluded = self._history.excluded
         self._origin = self._running_since = None
@@ -250,7 +259,8 @@ class Run:
     def cancel_round(self, reason: str, kind: CancelKind = CancelKind.OTHER, node: str = "") -> None:
         """Cancel the current round. If it is already canceled, keep the original reason."""
         if not self.cancel_reason:
-            self.cancel_reason, self._cancel_cause = reason, CancelCause(kind, node)
+            self.cancel_reason = reason
+            self._cancel_cause = CancelCause(kind, node)
 
     def _restart_for(self, purpose: str, reason: str, node: str) -> None:
         """Cancel the round without a failure. One that a peer has already reported was only a consequence."""
@@ -290,12 +300,14 @@ class Run:
         if not self.cancel_reason and self._running_since is None:
             self._running_since = now
         elif self.cancel_reason and self._running_since is not None:
-            self._ran_s, self._running_since = now - self._running_since, None
+            self._ran_s = now - self._running_since
+            self._running_since = None
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
         if self.end is RunEnd.OPEN:
-            self.end, self.end_reason = end, reason
+            self.end = end
+            self.end_reason = reason
 
     def update(self, live: Mapping[str, LiveNode], ended: Mapping[str, Cause], *, settling: bool) -> None:
         """Cancel the round or end the run, as needed, given which nodes are alive.

@@ -63,7 +63,8 @@ class Store:
         return [(node, _answer(request, values=values))]
 
     def _write(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
-        amount, values = 0, request.values
+        amount = 0
+        values = request.values
         if request.operation is StoreOperation.ADD:
             before = self._values.get(request.keys[0], b"0") if request.keys else b""
             if not before.isdigit() or len(before) > DIGITS_MAX:

@@ -84,7 +84,8 @@ def parse(content: bytes, pid: int) -> Datagram:
         return Datagram(pid, () if report is None else (Reported(pid, report),))
     events: list[Event] = []
     unsupported: list[str] = []
-    status, stack_signal = None, None
+    status = None
+    stack_signal = None
     for line in content.decode(errors="replace").splitlines():
         name, _, value = line.partition("=")
         if (event := _event(name, value)) is not None:

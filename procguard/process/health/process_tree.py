@@ -58,12 +58,14 @@ class ProcessTree:
         root = self.root_usage()
         if root is None:
             return None
-        cpu_s, memory_bytes = root.cpu_s, root.memory_bytes
+        cpu_s = root.cpu_s
+        memory_bytes = root.memory_bytes
         children = descendants(self.pid)
         for pid in children:
             if content := _read(f"{pid}/stat"):
                 more_cpu_s, more_bytes = proc.parse_usage(content)
-                cpu_s, memory_bytes = cpu_s + more_cpu_s, memory_bytes + more_bytes
+                cpu_s = cpu_s + more_cpu_s
+                memory_bytes = memory_bytes + more_bytes
         return Usage(cpu_s, memory_bytes, _output_fingerprint(self.pid, children))
 
 

@@ -24,7 +24,8 @@ from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
 
 STACKS_BYTES_MAX = 64 << 10
-PY_SPY_TIMEOUT_S, SIGNAL_TIMEOUT_S = 5.0, 2.0
+PY_SPY_TIMEOUT_S = 5.0
+SIGNAL_TIMEOUT_S = 2.0
 POLL_S = 0.005
 PROCESSES_MAX = 3
 """The maximum number of processes to dump per worker. A worker may run Python under a wrapper script."""
@@ -83,7 +84,8 @@ def dump_via_signal(pid_or_tid: int, signum: int, path: str | Path, quiet_s: flo
                         pid_or_tid, signum, b"SigBlk"
                     )
                     if chunk := file.read(STACKS_BYTES_MAX):
-                        data, grew_at = data + chunk, now
+                        data = data + chunk
+                        grew_at = now
                     elif data and is_done:
                         break
                     time.sleep(POLL_S)

@@ -48,10 +48,16 @@ class LogFollower:
         """The offset of the next byte to return. Do not set it while an incomplete line is buffered."""
         self.end = 0
         """The log's end offset, as of the last read."""
-        self._name, self._read, self._chunk_bytes = name, read, chunk_bytes
-        self._hold_s, self._renew_hold, self._line_ends = hold_s, renew_hold, line_ends
-        self._held, self._held_since = b"", 0.0
-        self._skipped_bytes, self._next_warning_at = 0, -inf
+        self._name = name
+        self._read = read
+        self._chunk_bytes = chunk_bytes
+        self._hold_s = hold_s
+        self._renew_hold = renew_hold
+        self._line_ends = line_ends
+        self._held = b""
+        self._held_since = 0.0
+        self._skipped_bytes = 0
+        self._next_warning_at = -inf
 
     def poll(self, *, flush: bool = False) -> bytes:
         """Return new output, or ``b""`` if there is none. With ``flush``, include an incomplete line."""
@@ -81,10 +87,12 @@ class LogFollower:
             _log.warning(
                 "%s: %d bytes were rotated out before they were copied", self._name, self._skipped_bytes
             )
-            self._skipped_bytes, self._next_warning_at = 0, now + WARNING_INTERVAL_S
+            self._skipped_bytes = 0
+            self._next_warning_at = now + WARNING_INTERVAL_S
         return content
 
     def _take(self, size: int) -> bytes:
-        taken, self._held = self._held[:size], self._held[size:]
+        taken = self._held[:size]
+        self._held = self._held[size:]
         self.offset += size
         return taken

@@ -82,7 +82,8 @@ class Forwarder:
         """Start forwarding a log from its saved offset, or from its current end if no offset was saved."""
         with self._lock:
             if source := self._sources.get(path):
-                source.read, source.end = read, None
+                source.read = read
+                source.end = None
             else:
                 self._sources[path] = _Source(path, read)
 
@@ -95,14 +96,16 @@ class Forwarder:
     def close(self) -> None:
         """Flush the remaining output and stop. Waits for about ``CLOSE_TIMEOUT_S`` at most."""
         self._closing.set()
-        written, deadline = -1, time.monotonic() + CLOSE_TIMEOUT_S
+        written = -1
+        deadline = time.monotonic() + CLOSE_TIMEOUT_S
         while written != self._bytes_written and time.monotonic() < deadline:
             written = self._bytes_written
             self._thread.join(STALL_S)
 
     def _run(self) -> None:
         while True:
-            closing, written = self._closing.is_set(), self._bytes_written
+            closing = self._closing.is_set()
+            written = self._bytes_written
             try:
                 for source in list(self._sources.values()):
                     self._forward(source, flush=closing)
@@ -127,7 +130,8 @@ class Forwarder:
                 self._fd = open_for_appending(self._destination, create=False)
             count = write_some(self._fd, source.unwritten)
             source.advance(count)
-            self._bytes_written, self._failing = self._bytes_written + count, False
+            self._bytes_written = self._bytes_written + count
+            self._failing = False
         with self._lock:
             if source.end is not None and source.follower.offset >= source.end:
                 del self._sources[source.path]

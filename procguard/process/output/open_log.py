@@ -63,7 +63,8 @@ class OpenLog:
         return is_at_path(self._fd, self._path)
 
     def mark_attached(self, size: int) -> None:
-        self.delivered, self._size_when_detached = size, None
+        self.delivered = size
+        self._size_when_detached = None
 
     def move_output(self, slack_bytes: int) -> None:
         """Copy new output from the detached file to the configured log path, and shrink the detached file.

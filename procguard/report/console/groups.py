@@ -25,7 +25,8 @@ class GroupConsole:
     """``replicas`` are those on this node."""
 
     def __init__(self, console: LaunchConsole, recorder: Recorder, replicas: Collection[str]) -> None:
-        self._console, self._recorder = console, recorder
+        self._console = console
+        self._recorder = recorder
         self._events: deque[tuple[str, GroupEvent]] = deque()
         self._lines = ReplicaLines(replicas, socket.gethostname(), console.errors)
         self._began_at = time.time()
@@ -40,7 +41,8 @@ class GroupConsole:
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
         """While the job or this node stops on request, departures are left to the last line."""
-        now, self._is_stopping = time.monotonic(), is_stopping
+        now = time.monotonic()
+        self._is_stopping = is_stopping
         self._read_events(now)
         recorded = self._recorder.incidents()
         incidents = [

@@ -63,7 +63,8 @@ class LaunchConsole:
         """That step if the snapshot was saved. Workers that were killed may have trained beyond it."""
         self.closing_remarks: list[str] = []
         self._warnings: dict[str, str] = {}
-        self._is_framed, self._relay = is_command, relay
+        self._is_framed = is_command
+        self._relay = relay
         self._opening_remarks: list[str] = []
         self._opened_at: float | None = None
         self._summary: Summary | None = None
@@ -148,8 +149,10 @@ class LaunchConsole:
         self.on_report_finished(self.recorder, self._outcome(exit_code))
         if self._opened_at is None:
             return
-        summary, outcome = self._summary, self._outcome(exit_code)
-        step, duration_s = summary.step if summary else self.step, time.monotonic() - self._opened_at
+        summary = self._summary
+        outcome = self._outcome(exit_code)
+        step = summary.step if summary else self.step
+        duration_s = time.monotonic() - self._opened_at
         remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
         # The record has what a former spare has missed, and what is newer than an excluded node's warnings.
         warnings = self._warnings | dict(summary.warnings if summary else ())

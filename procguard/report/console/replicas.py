@@ -51,7 +51,9 @@ class ReplicaLines:
     """``own`` holds the replicas on this node, whose name is ``host``."""
 
     def __init__(self, own: Collection[str], host: str, errors: Errors) -> None:
-        self._own, self._host, self._errors = own, host, errors
+        self._own = own
+        self._host = host
+        self._errors = errors
         self.failures = 0
         """The failures on this node, including those that the lighthouse has not seen."""
         self._latest: dict[str, _Entry] = {}
@@ -84,7 +86,8 @@ class ReplicaLines:
                 entry = next((each for each in self._held_failures(replica) if not each.local), entry)
                 if entry is None or entry.local is not None:
                     entry = self._open(replica, now + SECOND_SOURCE_WAIT_S)
-                entry.local, entry.has_error_line = event, replica in self._raised
+                entry.local = event
+                entry.has_error_line = replica in self._raised
                 return self._explain(entry, event.text if event.is_hang else "")
             case Diagnosed() if entry and entry.local and entry.local.awaits_diagnosis:
                 entry.local = entry.local._replace(awaits_diagnosis=False)
@@ -195,7 +198,8 @@ class ReplicaLines:
                 yield self._failure_line(entry, is_ending)
 
     def _failure_line(self, entry: _Entry, is_ending: bool) -> Line:
-        incident, name = entry.incident, f"replica {entry.replica}"
+        incident = entry.incident
+        name = f"replica {entry.replica}"
         if incident is None:
             assert entry.local is not None
             cause = self._errors.shorten(entry.root_cause or entry.local.text)

@@ -34,8 +34,11 @@ class WorkerLines:
 
     def flush(self) -> list[Line]:
         """Return the line that is being held back, if any."""
-        failure, action = self._pending, self._action
-        self._pending, self._action, self._print_at = None, "", inf
+        failure = self._pending
+        action = self._action
+        self._pending = None
+        self._action = ""
+        self._print_at = inf
         if failure is None:
             return [event_line(None, action)] if action else []
         self._owes_cause |= failure.awaits_diagnosis
@@ -48,7 +51,8 @@ class WorkerLines:
 
     def discard_termination(self) -> None:
         if self._pending and self._pending.was_terminated:
-            self._pending, self._action = None, ""
+            self._pending = None
+            self._action = ""
 
     def _apply(self, event: GroupEvent | None, now: float, lost_s: float) -> Iterator[Line]:
         match event:
@@ -56,14 +60,17 @@ class WorkerLines:
                 yield from self._errors.add(event)
             case Interrupted():
                 yield from self.flush()
-                self._pending, self._is_running, self._owes_cause = event, False, False
+                self._pending = event
+                self._is_running = False
+                self._owes_cause = False
                 self._unreported_hosts -= {*event.hosts}
                 self._print_at = now if event.is_hang else now + DIAGNOSIS_WAIT_S
                 if event.step is not None:
                     self._setback = self._setback or (event.step, lost_s)
             case Lost():
                 if event.is_cause:  # a diagnosis that names a culprit is still worth a line
-                    self._pending, self._owes_cause = None, True
+                    self._pending = None
+                    self._owes_cause = True
                 yield from self.flush()
                 self._pending = Interrupted(event.text, event.step, [event.host])
                 self._unreported_hosts.discard(event.host)
@@ -78,13 +85,16 @@ class WorkerLines:
                 yield event_line(None, f"Cause of the restart: {self._errors.shorten(event.text)}")
             case Stepped() if self._is_running and self._setback and event.step > self._setback[0]:
                 yield from self.flush()
-                cost_s, self._setback = max(0.0, lost_s - self._setback[1]), None
+                cost_s = max(0.0, lost_s - self._setback[1])
+                self._setback = None
                 self._errors.forget()
                 yield event_line(event.step, f"training has caught up after {format_duration(cost_s)}")
 
     def _start(self, event: Started) -> None:
         if event.was_spare:
-            self._restarts, self._setback, self._unreported_hosts = None, None, set()
+            self._restarts = None
+            self._setback = None
+            self._unreported_hosts = set()
         if self._restarts is not None and event.restarts > self._restarts:
             self._action = f"Starting restart {event.restarts}"
             if event.max_restarts is not None:
@@ -94,4 +104,6 @@ class WorkerLines:
         # Several nodes can leave together, and only the first one interrupts the attempt.
         if gone := sorted(self._unreported_hosts - {*event.hosts}):
             self._action += f" without {join_names(gone)}"
-        self._restarts, self._is_running, self._unreported_hosts = event.restarts, True, {*event.hosts}
+        self._restarts = event.restarts
+        self._is_running = True
+        self._unreported_hosts = {*event.hosts}

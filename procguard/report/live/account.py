@@ -14,7 +14,11 @@ from procguard.system.text import format_duration, printable
 from procguard.wire.account_messages import Account, AccountIncident, AccountState
 from procguard.wire.messages import clipped
 
-INCIDENTS_MAX, HOSTS_MAX, CULPRITS_MAX, WARNINGS_MAX, TEXT_MAX = 100, 1_000, 16, 20, 1_000
+INCIDENTS_MAX = 100
+HOSTS_MAX = 1_000
+CULPRITS_MAX = 16
+WARNINGS_MAX = 20
+TEXT_MAX = 1_000
 """These keep an account within one message."""
 
 
@@ -27,7 +31,8 @@ def account_of(
     expects_steps: bool = True,
 ) -> Account:
     """``idle_s`` is how long the workers of a job without replicas have made no progress."""
-    facts, checkpoint = record.facts, record.facts.checkpoint
+    facts = record.facts
+    checkpoint = record.facts.checkpoint
     incidents = [each for each in record.all_incidents if _is_listed(each, record)]
     state, reason = _state(record, idle_s, expects_steps)
     # The goodput includes a pause in progress. ``lost_s`` waits for its end, because a counter must not fall.

@@ -50,7 +50,9 @@ class Dashboard:
     """Create this before the workers start."""
 
     def __init__(self, settings: Monitoring) -> None:
-        self._settings, self._stack, self._environment = settings, ExitStack(), dict(os.environ)
+        self._settings = settings
+        self._stack = ExitStack()
+        self._environment = dict(os.environ)
         self._file: Path | None = None
         self._has_started = False
         if not settings.is_port_inherited:
@@ -62,7 +64,8 @@ class Dashboard:
 
     def start(self, wait_s: float = 0.0) -> None:
         """Raises ``ConfigError`` if the dashboard cannot be served."""
-        host, port = self._settings.http_host, self._settings.http_port
+        host = self._settings.http_host
+        port = self._settings.http_port
         option = "PROCGUARD_LIGHTHOUSE_HTTP_PORT" if self._settings.is_port_inherited else "--http-port"
         require_web_extra(option, port)
         with ExitStack() as stack:
@@ -76,7 +79,8 @@ class Dashboard:
                 stack.enter_context(serving(listener, options, self._environment))
             except OSError as error:
                 raise ConfigError(f"{option} = {port}: cannot start the dashboard: {error}") from None
-            self._file, self._stack = file, stack.pop_all()
+            self._file = file
+            self._stack = stack.pop_all()
 
     def show(self, account: Account, contact: Contact | None) -> None:
         is_blank = account.state is AccountState.STARTING and not account.failures

@@ -45,12 +45,15 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-INTERVAL_S, LAST_INTERVAL_S, ANSWER_S = 0.5, 0.1, 1.0
+INTERVAL_S = 0.5
+LAST_INTERVAL_S = 0.1
+ANSWER_S = 1.0
 OTHERS_LEAVE_S = 1.5
 """How long a stopped reporter waits to learn whether the other nodes were stopped as well."""
 END_WAIT_S = WRITER_SILENT_S + 2.0
 """How long the other nodes wait for the reporter to post the end, in case it was lost just before."""
-REPORTER_CUT_OFF_S, DEPUTY_CUT_OFF_S = 25.0, 35.0
+REPORTER_CUT_OFF_S = 25.0
+DEPUTY_CUT_OFF_S = 35.0
 """After this long without a lighthouse, which exceeds a takeover, a stall is posted without a grant."""
 FLUSH_S = 7.0
 PORT_WAIT_S = 2.0
@@ -64,10 +67,12 @@ class Publisher:
     """
 
     def __init__(self, settings: Monitoring, console: LaunchConsole) -> None:
-        self._settings, self._console = settings, console
+        self._settings = settings
+        self._console = console
         self._recorder: Recorder | None = None
         self._outcome: Outcome | None = None
-        self._token, self._serial = uuid4().hex, 0
+        self._token = uuid4().hex
+        self._serial = 0
         self._observer: Observer | None = None
         self._contact = console.lighthouse
         self._receipt: AccountReceipt | None = None
@@ -97,7 +102,8 @@ class Publisher:
     def finish(self, recorder: Recorder | None, outcome: Outcome) -> None:
         """Queue the last alerts, without waiting for the webhook. Call this while the lighthouse runs."""
         if not self._finished.is_set():
-            self._recorder, self._outcome = recorder or self._recorder, outcome
+            self._recorder = recorder or self._recorder
+            self._outcome = outcome
             self._finished.set()
             self._thread.join(END_WAIT_S + 4 * ANSWER_S)
 
@@ -131,7 +137,8 @@ class Publisher:
         if self._contact is not (contact := self._console.lighthouse) and not self._settings.is_one_replica:
             if self._observer is not None:
                 self._observer.close()
-            self._contact, self._observer = contact, None
+            self._contact = contact
+            self._observer = None
         return bool(self._dashboard or self._webhook or (self._contact and self._contact.is_separate))
 
     @property
@@ -145,7 +152,8 @@ class Publisher:
     @property
     def _is_cut_off(self) -> bool:
         """Whether this node speaks for the nodes that cannot reach the lighthouse."""
-        receipt, silent_s = self._receipt, time.monotonic() - self._answered_at
+        receipt = self._receipt
+        silent_s = time.monotonic() - self._answered_at
         if receipt is None or not (receipt.is_reporter or receipt.is_deputy):
             return False
         return silent_s > (REPORTER_CUT_OFF_S if receipt.is_reporter else DEPUTY_CUT_OFF_S)
@@ -208,7 +216,8 @@ class Publisher:
                 recorder.mark_delivered(key)
         record = recorder.current() if recorder else LaunchRecord(updated_at=time.time())
         self._delivered |= dict.fromkeys(record.delivered)
-        record.outcome, record.start_error = outcome, self._console.start_error
+        record.outcome = outcome
+        record.start_error = self._console.start_error
         return record
 
     def _job_id(self) -> str:
@@ -235,10 +244,12 @@ class Publisher:
 
     def _conclude(self) -> None:
         """Have the end posted once. A node that was stopped ends the job only if all others leave too."""
-        began_at, has_ended = time.monotonic(), not self._console.has_left or self._outcome == "finished"
+        began_at = time.monotonic()
+        has_ended = not self._console.has_left or self._outcome == "finished"
         was_silent = began_at - self._answered_at > WRITER_SILENT_S
         while receipt := self._publish(self._outcome if has_ended else None):
-            has_webhook, waited_s = self._webhook or receipt.has_webhook, time.monotonic() - began_at
+            has_webhook = self._webhook or receipt.has_webhook
+            waited_s = time.monotonic() - began_at
             has_ended |= receipt.are_all_leaving
             if has_ended:
                 limit_s = END_WAIT_S if has_webhook else ANSWER_S
@@ -254,7 +265,8 @@ class Publisher:
 
     def _posts_end_unasked(self, was_silent: bool) -> bool:
         """Return whether this launcher posts the end although no lighthouse has granted that."""
-        receipt, contact = self._receipt, self._contact
+        receipt = self._receipt
+        contact = self._contact
         if receipt is None or contact is None:
             return self._is_writer
         has_lost_host = was_silent and not contact.is_separate and not self._console.has_left
@@ -295,13 +307,16 @@ class Publisher:
         request = FeedRequest(self._contact.job_id, self._token, "", 0, 0.0, False, False, (), account=report)
         if (answer := self._observer.request(request, read, ANSWER_S)) is None:
             return None
-        self._receipt, self._is_lighthouse_old = answer.receipt, answer.receipt is None
+        self._receipt = answer.receipt
+        self._is_lighthouse_old = answer.receipt is None
         self._answered_at = time.monotonic()
         return answer.receipt
 
     def _serve(self) -> None:
         """Start the dashboard. Another launcher of the job on this host may have the port until it exits."""
-        dashboard, settings, contact = self._dashboard, self._settings, self._contact
+        dashboard = self._dashboard
+        settings = self._settings
+        contact = self._contact
         if dashboard is None or dashboard.is_serving or (settings.is_port_inherited and not self._recorder):
             return
         if settings.is_port_inherited and contact is not None and contact.is_separate:

@@ -25,7 +25,8 @@ class MirrorLink:
     """Methods raise ``OSError`` if the keeper is unreachable."""
 
     def __init__(self, path: str, directory: Location) -> None:
-        self._path, self._directory = path, directory
+        self._path = path
+        self._directory = directory
         self._copies: socket.socket | None = None
 
     def held(self) -> list[Slot]:

@@ -11,7 +11,8 @@ from typing import NamedTuple
 OVERHEAD = 0.02
 """The fraction of training time that mirrors may cost. It leaves a margin for errors of the estimate."""
 RETRY_S = 30.0
-QUIET_STEPS, COPIES = 15, 5
+QUIET_STEPS = 15
+COPIES = 5
 """How many measurements the estimate uses."""
 QUIET_STEPS_MIN = 3
 REMEASURE_EVERY = 20
@@ -63,22 +64,26 @@ class Pace:
             self._since_quiet += 1
 
     def copy_began(self, now: float) -> None:
-        self._overlapping, self._began_at = [], now
+        self._overlapping = []
+        self._began_at = now
 
     def copy_ended(self, copy_s: float) -> None:
         # The first copy overlaps with warm-up and with the allocation of buffers.
         if self._overlapping and not self._is_first:
             self._copies.append(_Copy(len(self._overlapping), sum(self._overlapping), copy_s))
-        self._overlapping, self._is_first = None, False
+        self._overlapping = None
+        self._is_first = False
 
     def copy_failed(self, now: float) -> None:
-        self._overlapping, self._retry_at = None, now + RETRY_S
+        self._overlapping = None
+        self._retry_at = now + RETRY_S
 
     def allows_copy(self, now: float, last_copy_s: float) -> bool:
         """Return whether the next copy may begin. ``last_copy_s`` is the duration of this rank's last one."""
         if now < self._retry_at:
             return False
-        copies, budget_s = [*self._copies], self._overhead * (now - self._began_at)
+        copies = [*self._copies]
+        budget_s = self._overhead * (now - self._began_at)
         if self._overlapping and not self._is_first:
             copies.append(_Copy(len(self._overlapping), sum(self._overlapping), last_copy_s))
         # A copy cannot cost more than it lasts, so short copies need no quiet steps.

@@ -122,7 +122,8 @@ class MirrorService:
             connection.settimeout(transfer.TIMEOUT_S)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if hmac.compare_digest(transfer.read(connection, transfer.TOKEN_BYTES), self._token.encode()):
-                hello, session = transfer.receive(connection, Hello), self._session
+                hello = transfer.receive(connection, Hello)
+                session = self._session
                 if hello.rank is None:
                     self._send_heartbeats(connection, hello.session)
                 elif session is not None and session.name == hello.session:
@@ -154,7 +155,8 @@ class MirrorService:
             with transfer.connect(peer, Hello(session.name, None)) as connection:
                 connection.settimeout(SILENCE_S)
                 while not (lost or session.ended.is_set()):
-                    lost, was_reachable = transfer.receive(connection, Heartbeat).lost, True
+                    lost = transfer.receive(connection, Heartbeat).lost
+                    was_reachable = True
         except OSError:
             lost = peer.ranks if was_reachable else ()  # otherwise, a firewall is the likely cause
         if lost and not session.ended.is_set():

@@ -107,7 +107,8 @@ class MirrorStore:
             return Reply(str(error), lacks_memory=True)
         slot.clear()
         transfer.send(connection, Reply())
-        buffer, crc32 = memoryview(bytearray(min(PIECE_BYTES, offer.data_bytes))), 0
+        buffer = memoryview(bytearray(min(PIECE_BYTES, offer.data_bytes)))
+        crc32 = 0
         for start in range(DATA_START, end, PIECE_BYTES):
             transfer.read_into(connection, piece := buffer[: end - start])
             crc32 = zlib.crc32(piece, crc32)

@@ -33,7 +33,8 @@ INDEX_BYTES_MAX = 256 << 20
 GAP_BYTES_MAX = 4096
 QUEUE_DELAY_S = 0.001
 """How long the data in flight may keep the link busy, which is how long it can delay a collective."""
-WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 16 << 10, 16 << 20
+WINDOW_BYTES_MIN = 16 << 10
+WINDOW_BYTES_MAX = 16 << 20
 WINDOW_INTERVAL_S = 0.01
 SEGMENT_BYTES_MAX = 4096
 """The smallest window must hold several segments, or it would wait for delayed acknowledgments."""
@@ -134,7 +135,8 @@ class Sender:
     def copy(self, held: SealedSlot, keep: str) -> Reply:
         """Copy a snapshot. After ``OSError`` or ``Overwritten``, this object must be closed."""
         index, spans = _compact(held.metadata)
-        content, connection = msgspec.json.encode(index), self._connection
+        content = msgspec.json.encode(index)
+        connection = self._connection
         connection.settimeout(ALLOCATION_TIMEOUT_S)
         send(connection, Offer(index.part.snapshot, keep, sum(each.length for each in spans), len(content)))
         if (reply := receive(connection, Reply)).error:
@@ -154,17 +156,23 @@ class Sender:
         self._connection.close()
 
     def _send_paced(self, pieces: Iterator[bytes]) -> int:
-        crc32, sent, elapsed_s = 0, 0, 0.0
+        crc32 = 0
+        sent = 0
+        elapsed_s = 0.0
         for piece in pieces:
-            crc32, view = zlib.crc32(piece, crc32), memoryview(piece)
+            crc32 = zlib.crc32(piece, crc32)
+            view = memoryview(piece)
             while view:
                 began = time.monotonic()
                 count = self._connection.send(view)
-                view, sent, elapsed_s = view[count:], sent + count, elapsed_s + time.monotonic() - began
+                view = view[count:]
+                sent = sent + count
+                elapsed_s = elapsed_s + time.monotonic() - began
                 if elapsed_s > WINDOW_INTERVAL_S:
                     # Linux doubles the requested size.
                     self._resize(int(sent / elapsed_s * (self._round_trip_s + QUEUE_DELAY_S) / 2))
-                    sent, elapsed_s = 0, 0.0
+                    sent = 0
+                    elapsed_s = 0.0
         return crc32
 
     def _resize(self, window: int) -> None:
@@ -185,12 +193,14 @@ def _compact(index: Index) -> tuple[Index, list[Chunk]]:
     """
     needed = [each for each in index.part.chunks if not (each.is_spare or each.is_on_every_node)]
     spans: list[list[int]] = []
-    moved, shift = {}, 0
+    moved = {}
+    shift = 0
     for start, length in sorted({(each.start, each.length) for each in needed}):
         if not spans or start - spans[-1][1] > GAP_BYTES_MAX:
             shift += start - (spans[-1][1] if spans else DATA_START)
             spans.append([start, start])
-        spans[-1][1], moved[start] = max(spans[-1][1], start + length), start - shift
+        spans[-1][1] = max(spans[-1][1], start + length)
+        moved[start] = start - shift
     chunks = tuple(replace(each, start=moved[each.start]) for each in needed)
     original = index.part.chunks if len(needed) < len(index.part.chunks) else ()
     return replace(index, part=replace(index.part, chunks=chunks), original_chunks=original), [

@@ -55,10 +55,12 @@ class SnapshotClient:
         except ProtocolError as error:
             self._socket.close()
             raise ConnectionError(str(error)) from None
-        self.node, self.has_mirrors = greeting.node, greeting.mirrors
+        self.node = greeting.node
+        self.has_mirrors = greeting.mirrors
         self.has_buffers = greeting.has_buffers
         self.retries_nan = greeting.retries_nan
-        self._can_restart, self._obstacles = greeting.restarts, SimpleQueue[str]()
+        self._can_restart = greeting.restarts
+        self._obstacles = SimpleQueue[str]()
 
     def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.

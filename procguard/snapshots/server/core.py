@@ -70,7 +70,8 @@ class SnapshotServer:
         self._report = DIRECTORY_REPORT.read(os.environ)
         """The file in which the launcher expects the checkpoint directory. None once it is written."""
         self._report_lock = threading.Lock()
-        self._socket_path, self._socket_resources = "", ExitStack()
+        self._socket_path = ""
+        self._socket_resources = ExitStack()
         self._listen()
 
     # --- for the launcher ---------------------------------------------------------------------------
@@ -239,7 +240,8 @@ class SnapshotServer:
             mirror_service.serve_trainer(connection)
             return
         if request.ranks:  # the new workers resume, which writes whatever is still needed
-            self.has_begun_resume, self.is_checkpoint_failing = True, False
+            self.has_begun_resume = True
+            self.is_checkpoint_failing = False
             if self._peaks is not None:
                 self._peaks.expect_growth()
             mirror_service.end_session()

@@ -14,7 +14,8 @@ from contextlib import suppress
 from procguard.snapshots.memory import anonymous_bytes, peak_file
 from procguard.system.threads import start_thread
 
-PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 10.0
+PAUSE_S_MIN = 0.05
+PAUSE_S_MAX = 10.0
 PAUSE_FRACTION = 0.01
 """Samples become rarer with time, because memory peaks while a model loads and in the first steps."""
 GROWTH_BYTES_MIN = 1 << 20
@@ -25,10 +26,12 @@ class MemoryPeaks:
     """Keeps each worker's peak in a file next to the server's socket, whose path ``socket_path`` returns."""
 
     def __init__(self, pids: Callable[[], Iterable[int]], socket_path: Callable[[], str]) -> None:
-        self._pids, self._socket_path = pids, socket_path
+        self._pids = pids
+        self._socket_path = socket_path
         self._peaks: dict[tuple[str, int], int] = {}
         """The stored peaks, by socket path and process ID."""
-        self._began_at, self._is_closed = time.monotonic(), False
+        self._began_at = time.monotonic()
+        self._is_closed = False
         self._wakeup = threading.Event()
         self._thread = start_thread("procguard-memory", self._run)
 

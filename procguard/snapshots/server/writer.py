@@ -47,7 +47,8 @@ class SnapshotWriter:
     """
 
     def __init__(self, store: SnapshotStore, workers: WorkerWrites | None = None) -> None:
-        self._store, self._workers = store, workers or WorkerWrites()
+        self._store = store
+        self._workers = workers or WorkerWrites()
         self.relaunch_step: int | None = None
         self.saved_mirror_step: int | None = None
         self._lock = threading.Lock()
@@ -58,7 +59,8 @@ class SnapshotWriter:
         """Cancels the write that ``save`` has started."""
         self._lost_ranks: set[int] = set()
         self._finished_steps: dict[Location, int] = {}
-        self._announced, self._closing = threading.Event(), threading.Event()
+        self._announced = threading.Event()
+        self._closing = threading.Event()
         self._progress_at = 0.0
         self._unconfirmed_ends: set[Location] = set()
 

@@ -24,7 +24,8 @@ PART_BYTES = 16 << 20
 PARTS_MAX = 9_000
 """S3 and GCS allow 10,000 parts per object. The rest is a margin, because sizes are estimates."""
 IN_FLIGHT_BYTES = 128 << 20
-WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 1 << 20, 32 << 20
+WINDOW_BYTES_MIN = 1 << 20
+WINDOW_BYTES_MAX = 32 << 20
 WINDOWS_MAX = 4
 _COALESCE_BYTES = 1 << 20
 _SETTING_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
@@ -52,7 +53,10 @@ class BucketStorage:
     """Reads credentials and endpoints from the provider's environment variables."""
 
     def __init__(self, scheme: str, bucket: str, prefix: str, retry_s: float = RETRY_S) -> None:
-        self._scheme, self._bucket, self._prefix, self._retry_s = scheme, bucket, prefix, retry_s
+        self._scheme = scheme
+        self._bucket = bucket
+        self._prefix = prefix
+        self._retry_s = retry_s
         self._windows: deque[_Download] = deque()
 
     def check(self) -> None:
@@ -119,7 +123,8 @@ class BucketStorage:
 
     def create(self, name: str, content: bytes) -> bool:
         """A file that already has this content counts as created, because a response can be lost."""
-        deadline, pause_s = time.monotonic() + self._retry_s, 0.05
+        deadline = time.monotonic() + self._retry_s
+        pause_s = 0.05
         while True:
             try:
                 self._request(lambda store: store.put(name, content, mode="create"))
@@ -164,7 +169,8 @@ class BucketStorage:
 
     def _request(self, send: Callable[[Any], T]) -> T:
         """Call ``send`` with the client. obstore repeats most failed requests, but not every reset one."""
-        deadline, pause_s = time.monotonic() + self._retry_s, 0.02
+        deadline = time.monotonic() + self._retry_s
+        pause_s = 0.02
         while True:
             try:
                 with self._client() as store:
@@ -206,8 +212,10 @@ class Upload:
     """The part of a file's interface that writers use. Parts are sent while the caller produces the next."""
 
     def __init__(self, send: Callable[[bytes], object], on_progress: Callable[[], None]) -> None:
-        self._send, self._on_progress = send, on_progress
-        self._pending, self._position = bytearray(), 0
+        self._send = send
+        self._on_progress = on_progress
+        self._pending = bytearray()
+        self._position = 0
 
     def write(self, data: bytes | memoryview) -> int:
         if len(data) < _COALESCE_BYTES:
@@ -234,11 +242,13 @@ class _Download:
     """Merges small reads into range requests. The window grows while the reads are sequential."""
 
     def __init__(self, size: int, fetch: Callable[[int, int], memoryview]) -> None:
-        self._size, self._fetch = size, fetch
+        self._size = size
+        self._fetch = fetch
         self.forget()
 
     def forget(self) -> None:
-        self._start, self._window = 0, memoryview(b"")
+        self._start = 0
+        self._window = memoryview(b"")
 
     def read_into(self, view: memoryview, offset: int) -> int:
         if offset >= self._size:
@@ -248,7 +258,8 @@ class _Download:
             is_sequential = 0 <= skipped < len(self._window) + WINDOW_BYTES_MIN
             length = max(WINDOW_BYTES_MIN, len(view), 2 * len(self._window) * is_sequential)
             self._window = self._fetch(offset, min(self._size, offset + min(length, WINDOW_BYTES_MAX)))
-            self._start, skipped = offset, 0
+            self._start = offset
+            skipped = 0
         piece = self._window[skipped : skipped + len(view)]
         view[: len(piece)] = piece
         return len(piece)

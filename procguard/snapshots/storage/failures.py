@@ -42,7 +42,8 @@ def use_directory(directory: object, function: Callable[[], T]) -> T:
         CheckpointError: such errors have lasted for ``RETRY_S``. The launcher may restart the trainer.
         UsageError: there was another error.
     """
-    deadline, pause_s = time.monotonic() + RETRY_S, 0.05
+    deadline = time.monotonic() + RETRY_S
+    pause_s = 0.05
     while True:
         try:
             return function()

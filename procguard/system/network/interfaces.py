@@ -13,7 +13,8 @@ def local_interfaces() -> Interfaces:
     """Return the interfaces that are up and have an address that is not link-local."""
     import psutil  # slow to import, and rarely needed
 
-    found, statistics = {}, psutil.net_if_stats()
+    found = {}
+    statistics = psutil.net_if_stats()
     for name, entries in psutil.net_if_addrs().items():
         addresses = [
             entry.address
@@ -37,7 +38,8 @@ def select_address(names: str, interfaces: Interfaces, current: str) -> str | No
         names: prefixes of interface names, separated by commas. The first prefix with a match is used. A
             leading ``=`` requires exact names. A leading ``^`` selects the interfaces that do not match.
     """
-    excludes, is_exact = names.startswith("^"), names.removeprefix("^").startswith("=")
+    excludes = names.startswith("^")
+    is_exact = names.removeprefix("^").startswith("=")
     patterns = [each.strip() for each in names.lstrip("^=").split(",") if each.strip()]
     matches = [
         [name for name in interfaces if (name == pattern if is_exact else name.startswith(pattern))]

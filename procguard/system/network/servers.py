@@ -73,7 +73,8 @@ class ReservedPort:
             self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # reserve the IPv4 port too
             any_address = "::"
         except OSError:  # a machine without IPv6
-            self._socket, any_address = socket.socket(), ""
+            self._socket = socket.socket()
+            any_address = ""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._socket.bind((any_address, 0))
         self.port: int = self._socket.getsockname()[1]
@@ -100,7 +101,8 @@ class _DeadlineReader(io.RawIOBase):
     """Reads from a socket, and raises ``TimeoutError`` once the deadline has passed."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:
-        self._connection, self._deadline = connection, deadline
+        self._connection = connection
+        self._deadline = deadline
 
     def readable(self) -> bool:
         return True

@@ -213,7 +213,8 @@ def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
         context.destroy(linger=0)
 
 
-_WITH_KEYS, _WITHOUT_KEYS = b"CURVE", b"NULL"
+_WITH_KEYS = b"CURVE"
+_WITHOUT_KEYS = b"NULL"
 _GREETING_BYTES = 64
 _GREETING_PREFIX = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
 """The start of a ZMTP 3.0 greeting. The server's reply names its security mechanism: CURVE or NULL."""
@@ -222,7 +223,8 @@ _MECHANISM = slice(12, 32)
 
 def _probe_mechanism(host: str, port: int) -> tuple[bytes, str]:
     """Return the server's ZMTP security mechanism (empty if unknown) and its IP address."""
-    greeting, address = b"", ""
+    greeting = b""
+    address = ""
     with suppress(OSError), socket.create_connection((host, port), timeout=_PROBE_TIMEOUT_S) as probe:
         address = str(probe.getpeername()[0])
         probe.sendall(_GREETING_PREFIX)

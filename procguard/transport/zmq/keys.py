@@ -22,7 +22,9 @@ from procguard.transport.zmq.sockets import Options
 VARIABLE = "PROCGUARD_KEYS"
 KEY_DIGITS = 64
 FINGERPRINT_DIGITS = 16
-MEMBER, OPERATOR, LIGHTHOUSE = "member", "operator", "lighthouse"
+MEMBER = "member"
+OPERATOR = "operator"
+LIGHTHOUSE = "lighthouse"
 CLIENT_KEY_FIELDS = ("role", "name", "public", "secret", "lighthouse")
 
 

@@ -183,7 +183,8 @@ class ZmqLighthouseTransport:
         return arrived[:count_max]
 
     def _read_requests(self, arrived: list[Inbound], count_max: int) -> None:
-        recv, add = self._router.recv, arrived.append
+        recv = self._router.recv
+        add = arrived.append
         try:
             for _ in range(count_max - len(arrived)):
                 if self._in_multipart:
@@ -251,7 +252,8 @@ class ZmqLighthouseTransport:
 
     def _read_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
         events: list[Inbound] = []
-        add, has_disconnect = events.append, False
+        add = events.append
+        has_disconnect = False
         for payload, is_part in self._notices.receive(count_max - len(arrived)):
             text = payload.bytes
             if text[:1] == b"\1":

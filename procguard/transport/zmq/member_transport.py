@@ -115,7 +115,8 @@ class ZmqMemberTransport:
         if self._follower:  # the caller's port may be that of an earlier lighthouse
             notice_port = self._port + 1
         if self._sub is None or notice_port != self._notice_port:
-            self._notice_port, self._topics = notice_port, wanted
+            self._notice_port = notice_port
+            self._topics = wanted
             self._resubscribe()
             return
         for topic in wanted - self._topics:

@@ -27,7 +27,8 @@ READ_BUDGET_FACTOR = 4
 _NOBLOCK = int(zmq.NOBLOCK)
 _EVENTS = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
-_SUBSCRIBES, _UNSUBSCRIBES = b"\1", b"\0"
+_SUBSCRIBES = b"\1"
+_UNSUBSCRIBES = b"\0"
 
 
 class NoticeSockets:
@@ -88,7 +89,8 @@ class NoticeSockets:
                 while count_max > 0 and read_max > 0:
                     frame = recv(_NOBLOCK, False)
                     read_max -= 1
-                    in_parts, self._in_multipart[one] = self._in_multipart.get(one, False), frame.more
+                    in_parts = self._in_multipart.get(one, False)
+                    self._in_multipart[one] = frame.more
                     if self._track_subscription(frame.bytes):
                         count_max -= 1
                         yield frame, in_parts or frame.more
@@ -102,7 +104,8 @@ class NoticeSockets:
 
         A client that reconnects can briefly be subscribed on two sockets.
         """
-        kind, topic = text[:1], text[1:]
+        kind = text[:1]
+        topic = text[1:]
         if kind == _SUBSCRIBES:
             self._subscribers[topic] += 1
             return self._subscribers[topic] == 1

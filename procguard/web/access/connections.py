@@ -101,7 +101,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         self._stop_receive_timer()
-        self._in_head, self._head_bytes = True, 0
+        self._in_head = True
+        self._head_bytes = 0
         super().on_message_complete()
 
     def pause_writing(self) -> None:

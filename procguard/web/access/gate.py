@@ -123,7 +123,9 @@ async def _buffer_body(scope: MutableMapping[str, Any], headers: dict[str, str],
     length = headers.get("content-length", "")
     if length.isdecimal() and int(length[:20]) > bytes_max:
         raise _body_too_large_error(bytes_max)
-    parts, size, more = [], 0, True
+    parts = []
+    size = 0
+    more = True
     while more:
         message = await receive()
         if message["type"] != "http.request":

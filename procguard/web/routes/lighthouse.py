@@ -115,7 +115,8 @@ class LighthouseRoutes:
     async def kill(self, request: KillRequest) -> ReplicaKilled:
         """Evict a replica, like `procguard kill`. Its process is not signaled."""
         target = self._operated()
-        name, job = parse_name(request.replica_id), parse_name(request.job_id) if request.job_id else ""
+        name = parse_name(request.replica_id)
+        job = parse_name(request.job_id) if request.job_id else ""
         try:
             job_id, member = await self._pools.command(
                 partial(kill_replica, target, name, job, KILL_TIMEOUT_S)

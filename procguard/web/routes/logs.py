@@ -114,16 +114,19 @@ def as_text(worker_id: str, stream: str, part: LogPart) -> LogText:
 
     A multibyte character that is cut off at either end is dropped, unless that would leave the chunk empty.
     """
-    content, offset = part.content, part.offset
+    content = part.content
+    offset = part.offset
     if offset:
         whole = content.lstrip(bytes(range(0x80, 0xC0)))
         if whole and len(content) - len(whole) <= _CONTINUATION_BYTES_MAX:
-            offset, content = offset + len(content) - len(whole), whole
+            offset = offset + len(content) - len(whole)
+            content = whole
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     text = decoder.decode(content)
     rest = len(decoder.getstate()[0])
     if rest == len(content):
-        text, rest = decoder.decode(b"", final=True), 0
+        text = decoder.decode(b"", final=True)
+        rest = 0
     next_offset = offset + len(content) - rest
     return LogText(
         worker_id=worker_id, stream=stream, offset=offset, next_offset=next_offset, end=part.end, text=text

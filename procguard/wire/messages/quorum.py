@@ -301,7 +301,8 @@ class Divergence(NamedTuple):
     """The replicas in ``odd`` that load the majority's state."""
 
     def __str__(self) -> str:
-        odd, when = _format_names(self.odd), f"after step {self.step}"
+        odd = _format_names(self.odd)
+        when = f"after step {self.step}"
         if not self.majority:
             return f"the states of {odd} differ {when}; there is no majority, so no replica is healed"
         healing_note = f"; {_format_names(self.healing)} will heal" if self.healing else ""

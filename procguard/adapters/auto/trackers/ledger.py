@@ -50,9 +50,11 @@ class Ledger:
 
     def __init__(self, directory: Location) -> None:
         self.rank = next(filter(None, map(os.environ.get, RANK_VARIABLES)), "0")
-        self._directory, self._name = directory, f"{DIRECTORY}/rank-{self.rank}.json"
+        self._directory = directory
+        self._name = f"{DIRECTORY}/rank-{self.rank}.json"
         self._storage = storage_at(directory, RETRY_S)
-        self._content, self._counts = _Content(), Counter[str]()
+        self._content = _Content()
+        self._counts = Counter[str]()
         self._is_writable = True
         self.closed: set[str] = set()
         with tolerating_errors(str(directory / self._name)), suppress(FileNotFoundError):
@@ -79,7 +81,8 @@ class Ledger:
 
     def _check_relaunch(self) -> None:
         if self._is_in_use():  # this job is about to be rejected
-            self._content, self._is_writable = _Content(), False
+            self._content = _Content()
+            self._is_writable = False
         elif (newest := self._newest_checkpoint()) < self._content.last_checkpoint:
             if newest < 0:
                 self._content = _Content()

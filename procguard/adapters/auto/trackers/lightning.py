@@ -18,7 +18,9 @@ from procguard.adapters.auto.trackers.scope import Method, scope
 from procguard.adapters.auto.trackers.tensorboard import TRACKER as TENSORBOARD
 from procguard.adapters.patching import replaced
 
-CSV, CHECKPOINT, CONFIG = "CSVLogger", "ModelCheckpoint", "SaveConfigCallback"
+CSV = "CSVLogger"
+CHECKPOINT = "ModelCheckpoint"
+CONFIG = "SaveConfigCallback"
 BEING_WRITTEN = "being written"
 
 
@@ -48,7 +50,8 @@ def patch_cli(module: Any) -> None:
 
 
 def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
-    version, ledger = original(logger), runs.ledger
+    version = original(logger)
+    ledger = runs.ledger
     with tolerating_errors(type(logger).__name__):
         key = ledger.next_key(f"{type(logger).__name__} version in {absolute(logger.root_dir)}")
         if (earlier := ledger.get(key)) is not None:
@@ -90,7 +93,8 @@ def _open_csv(runs: Runs, original: Method, writer: Any, log_dir: str) -> None:
 
 def _continue_csv(writer: Any) -> Iterable[dict[str, Any]]:
     """Prepare the writer to append to its file, and return the rows in it."""
-    files, path = writer._fs, writer.metrics_file_path
+    files = writer._fs
+    path = writer.metrics_file_path
     if not files.isfile(path):
         return []
     content = files.cat_file(path)
@@ -123,7 +127,8 @@ def _identity(row: dict[str, Any]) -> tuple[str, ...]:
 
 def _is_name_taken(runs: Runs, original: Method, callback: Any, filepath: Any, trainer: Any) -> Any:
     """A repeated step replaces its checkpoint. Otherwise ``last.ckpt`` goes stale beside ``last-v1.ckpt``."""
-    exists, is_repeated = original(callback, filepath, trainer), False
+    exists = original(callback, filepath, trainer)
+    is_repeated = False
     with tolerating_errors(CHECKPOINT):
         if trainer.is_global_zero and filepath not in (*callback.best_k_models, callback.last_model_path):
             history = runs.history(CHECKPOINT, runs.ledger.files(CHECKPOINT))
@@ -148,9 +153,11 @@ def _save_config(
     with tolerating_errors(CONFIG):
         if trainer.is_global_zero:
             path = absolute(os.path.join(directory, callback.config_filename))
-            key, found = runs.ledger.next_key(f"{CONFIG} {path}"), _digest(path)
+            key = runs.ledger.next_key(f"{CONFIG} {path}")
+            found = _digest(path)
             if runs.ledger.get(key) == BEING_WRITTEN:
-                changes, is_writing = {"overwrite": True}, True
+                changes = {"overwrite": True}
+                is_writing = True
             elif found is None:
                 runs.ledger.set(key, BEING_WRITTEN)
                 is_writing = True

@@ -136,7 +136,8 @@ class _Run:
     """The constructor sends the metrics that were still queued when the last process failed."""
 
     def __init__(self, runs: Runs, key: str, client: Any, run_id: str) -> None:
-        self._runs, self._id = runs, run_id
+        self._runs = runs
+        self._id = run_id
         self._params = client.get_run(run_id).data.params if runs.ledger.get(key) else {}
         runs.ledger.set(key, True)
         with tolerating_errors(TRACKER):  # ``accepts`` must work even so
@@ -157,7 +158,8 @@ class _Run:
             for key in {each.key for each in recent}
             for each in client.get_metric_history(self._id, key)
         )
-        metric_type, missing = import_module("mlflow.entities").Metric, []
+        metric_type = import_module("mlflow.entities").Metric
+        missing = []
         for each in recent:
             stored[each.key, each.step, each.timestamp] -= 1
             if stored[each.key, each.step, each.timestamp] < 0:
@@ -173,7 +175,8 @@ class _Run:
         return False
 
     def new_metrics(self, metrics: Sequence[Any]) -> list[Any]:
-        new, entries = [], []
+        new = []
+        entries = []
         for each in metrics:
             entry = _Metric(each.key, _as_float(each.value), int(each.timestamp), int(each.step))
             if entry.key.startswith(SYSTEM_PREFIX):

@@ -63,7 +63,9 @@ class Runs:
     @contextmanager
     def following(self, training: Training) -> Iterator[None]:
         training.parts["trackers"] = self
-        self._training, self._has_trained, has_failed = training, False, False
+        self._training = training
+        self._has_trained = False
+        has_failed = False
         self.ledger.set_unfinished(True)
         try:
             yield

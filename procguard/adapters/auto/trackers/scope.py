@@ -25,7 +25,8 @@ class Scope:
 
     def enable(self, options: Mapping[str, Any]) -> None:
         # A run may be opened long before a trainer exists, and must not settle that trainer's mode.
-        self._mode, self._pid = ModeChoice(options), os.getpid()
+        self._mode = ModeChoice(options)
+        self._pid = os.getpid()
 
     def disable(self) -> None:
         self._mode = None

@@ -18,7 +18,8 @@ from procguard.adapters.auto.trackers.runs import Runs
 from procguard.adapters.auto.trackers.scope import Method, scope
 
 TRACKER = "TensorBoard"
-HEADER, CHECKSUM_BYTES = struct.Struct("<Q4x"), 4
+HEADER = struct.Struct("<Q4x")
+CHECKSUM_BYTES = 4
 """A TFRecord is its length and its content, each followed by a checksum."""
 DRAIN_TIMEOUT_S = 1.0
 

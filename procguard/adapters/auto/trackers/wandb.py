@@ -16,7 +16,8 @@ from procguard.adapters.auto.trackers.errors import tolerating_errors
 from procguard.adapters.auto.trackers.runs import Runs
 from procguard.adapters.auto.trackers.scope import Method, scope
 
-TRACKER, RESUMED_CONFIGS = "wandb", "wandb configs"
+TRACKER = "wandb"
+RESUMED_CONFIGS = "wandb configs"
 FRAMEWORK_STEPS = ("trainer/global_step", "train/global_step")
 """Lightning and Transformers log their step under these names. wandb's own ``_step`` counts rows."""
 
@@ -37,7 +38,8 @@ def patch_init(module: Any) -> None:
 
 
 def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
-    run, key = None, ""
+    run = None
+    key = ""
     with tolerating_errors("the job's earlier wandb run"):  # it may have been deleted
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
         key = runs.ledger.next_run_key(
@@ -69,7 +71,8 @@ def _chosen_id(arguments: Mapping[str, Any]) -> Any:
 def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, **kwargs: Any) -> Any:
     """A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes."""
     if any(config is each for each in runs.followers.get(RESUMED_CONFIGS, ())):
-        args, kwargs = args[:2], kwargs | {"allow_val_change": True}
+        args = args[:2]
+        kwargs = kwargs | {"allow_val_change": True}
     return original(config, *args, **kwargs)
 
 
@@ -100,8 +103,11 @@ class _Run:
 
     def __init__(self, runs: Runs, run: Any) -> None:
         key = f"{TRACKER} {run.id}"
-        self._runs, self._log, self._axes = runs, run._log, _Axes(run)
-        self._journal, self._is_row_open = runs.ledger.journal(key), False
+        self._runs = runs
+        self._log = run._log
+        self._axes = _Axes(run)
+        self._journal = runs.ledger.journal(key)
+        self._is_row_open = False
         self._row = self._continue_offline(key, run) if run.offline else int(run.step)
         lost: list[_Call] = []
         self._history = runs.history(key, self._read_journal(lost))
@@ -147,7 +153,8 @@ class _Run:
 
     def _advance(self, call: _Call) -> None:
         if call.row >= self._row:  # wandb ignores an earlier step
-            self._row, self._is_row_open = call.row + call.commit, not call.commit
+            self._row = call.row + call.commit
+            self._is_row_open = not call.commit
 
 
 def _plain_values(data: Mapping[Any, Any]) -> dict[str, Any]:

@@ -17,7 +17,8 @@ from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
 
 RESERVED_METADATA_BYTES = 64 << 10
-SLACK_BYTES_MIN, SLACK_BYTES_MAX = 128 << 10, 64 << 20
+SLACK_BYTES_MIN = 128 << 10
+SLACK_BYTES_MAX = 64 << 20
 """A mapping has room for a state that grows, because mapping and pinning it again takes seconds."""
 
 _log = logging.getLogger(__name__)
@@ -50,7 +51,8 @@ class Buffer:
             memory = mmap.mmap(self.slot.descriptor, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
             raise MemoryError(str(error)) from None
-        self._whole, self._wants_pinning = torch.frombuffer(memory, dtype=torch.uint8), pin_memory
+        self._whole = torch.frombuffer(memory, dtype=torch.uint8)
+        self._wants_pinning = pin_memory
         if pin_memory:
             self._pin(self._whole)
 
@@ -67,14 +69,17 @@ class Buffer:
             if key not in self.views:
                 view = self._whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
                 self.views[key] = view.view(chunk.sizes)
-        self.chunks, self._places = chunks, places
+        self.chunks = chunks
+        self._places = places
 
     def copy_of(self, keys: list[str], sources: Mapping[str, torch.Tensor]) -> Copy:
         return Copy([self.views[key] for key in keys], [sources[key] for key in keys])
 
     def unmap(self) -> None:
         self._unpin()
-        self.chunks, self.views, self._whole = None, {}, None
+        self.chunks = None
+        self.views = {}
+        self._whole = None
 
     def release(self) -> None:
         self.unmap()
@@ -101,7 +106,8 @@ class Copy:
     """
 
     def __init__(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
-        self._targets, self._sources = targets, sources
+        self._targets = targets
+        self._sources = sources
         devices = {source.device for source in sources if source.is_cuda}
         self._events = {device: torch.cuda.current_stream(device).record_event() for device in devices}
 

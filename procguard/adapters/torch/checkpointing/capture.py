@@ -120,7 +120,9 @@ class Capturer:
     def __init__(
         self, model: ModelState, rank: int, holders_of: Callable[[KeyPath], tuple[int, ...] | None]
     ) -> None:
-        self._model, self._only_this_rank, self._holders_of = model, (rank,), holders_of
+        self._model = model
+        self._only_this_rank = (rank,)
+        self._holders_of = holders_of
         self._shardings: dict[Any, _Sharding] = {}
         self._last = _Description(_Signature((), None, {}), [], [], [], frozenset(), [], {}, {})
 
@@ -162,7 +164,8 @@ class Capturer:
         self._paths: list[KeyPath] = []
         self._tensors: list[torch.Tensor] = []
         self._placeholders = iter(self._last.nodes[first:])
-        structure, starts = ["dict"], [0]
+        structure = ["dict"]
+        starts = [0]
         try:
             for key, value in state.items():
                 structure += self._node({key: value}, ())[1:]
@@ -221,12 +224,15 @@ class Capturer:
     def _describe_all(
         self, signature: _Signature, found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]]
     ) -> _Description:
-        last, aliases = self._last, signature.aliases
+        last = self._last
+        aliases = signature.aliases
         kept = signature.common_tensors(last.signature)
-        entries, taken = last.entries[:kept], set(last.keys[:kept])
+        entries = last.entries[:kept]
+        taken = set(last.keys[:kept])
         cache = {last.paths[each.shard.key]: each for each in last.entries[kept:]}
         for path, tensor, data, spec in islice(found, kept, None):
-            parameter, is_frozen = self._model.parameter_at(path), self._model.is_frozen_at(path)
+            parameter = self._model.parameter_at(path)
+            is_frozen = self._model.is_frozen_at(path)
             fingerprint = _metadata_of(data), spec, parameter is not None, is_frozen
             entry = cache.get(path)
             if entry is None or entry.fingerprint != fingerprint or entry.shard.key in taken:
@@ -239,10 +245,13 @@ class Capturer:
                 )
             entries.append(entry)
             taken.add(entry.shard.key)
-        shards, nodes = [each.shard for each in entries], [each.node for each in entries]
-        keys, references = [each.key for each in shards], set()
+        shards = [each.shard for each in entries]
+        nodes = [each.node for each in entries]
+        keys = [each.key for each in shards]
+        references = set()
         for index, first in aliases.items():
-            tied, original = entries[index], entries[first]
+            tied = entries[index]
+            original = entries[first]
             if tied.spec != original.spec:
                 continue
             if tied.shard.holders == original.shard.holders:
@@ -270,12 +279,14 @@ class Capturer:
             lowest_rank, offsets, holders, dimensions = self._sharding(tensor, path)
         else:
             holders = self._holders_of(path) or self._only_this_rank
-            lowest_rank, offsets = holders[0], (0,) * tensor.dim()
+            lowest_rank = holders[0]
+            offsets = (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
         return node, ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None)
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
-        mesh, placements = tensor.device_mesh, tuple(tensor.placements)
+        mesh = tensor.device_mesh
+        placements = tuple(tensor.placements)
         if (key := (mesh, placements, tensor.shape)) not in self._shardings:
             if any(each.is_partial() for each in placements):
                 raise _unsupported(path, "it is a DTensor with a pending reduction")
@@ -296,7 +307,8 @@ def _common_length(first: Sequence[Any], second: Sequence[Any]) -> int:
 
 def _local_data(tensor: torch.Tensor, path: KeyPath) -> tuple[torch.Tensor, Any]:
     """Return this rank's data of a tensor, and the sharding specification of a DTensor."""
-    data, spec = tensor, None
+    data = tensor
+    spec = None
     if type(tensor) not in PLAIN_TENSOR_TYPES and is_dtensor(tensor):
         data, spec = internals.shard_and_spec(tensor)
     return data if type(data) in PLAIN_TENSOR_TYPES else _dense(local(tensor), path), spec
@@ -305,7 +317,9 @@ def _local_data(tensor: torch.Tensor, path: KeyPath) -> tuple[torch.Tensor, Any]
 def _aliases(tensors: Sequence[torch.Tensor]) -> dict[int, int]:
     """Map the index of each tensor that is the same view of memory as an earlier one to the first's index."""
     addresses = list(map(torch.Tensor.data_ptr, tensors))
-    counts, first, aliases = Counter(addresses), dict[Any, int](), {}
+    counts = Counter(addresses)
+    first = dict[Any, int]()
+    aliases = {}
     for index, address in enumerate(addresses) if len(counts) < len(addresses) else ():
         if counts[address] > 1 and (each := tensors[index]).numel():
             view = address, each.device, each.shape, each.stride(), each.dtype, each.is_conj(), each.is_neg()

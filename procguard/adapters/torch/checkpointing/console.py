@@ -14,7 +14,8 @@ class JobConsole:
     """All ranks make the same calls. The first rank of each node carries them out."""
 
     def __init__(self, memory: SnapshotMemory, rank: int) -> None:
-        self._link, self._is_first = memory.link, rank == memory.neighbors[0]
+        self._link = memory.link
+        self._is_first = rank == memory.neighbors[0]
 
     def show(self, text: str) -> None:
         if self._is_first:

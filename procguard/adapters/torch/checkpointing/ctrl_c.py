@@ -49,7 +49,9 @@ class CtrlC:
 
     def step_ended(self) -> None:
         """Ctrl-C is postponed only if a step has ended since the start or since the last Ctrl-C."""
-        self._has_progress, self.is_urgent, self.was_raised = True, False, False
+        self._has_progress = True
+        self.is_urgent = False
+        self.was_raised = False
 
     def save_and_raise(self, save: Callable[[], None]) -> NoReturn:
         """Call ``save``, and raise the ``KeyboardInterrupt`` even if that fails."""
@@ -58,7 +60,9 @@ class CtrlC:
         except ProcGuardError as error:
             _log.error("The interrupted step was not saved: %s", error)
         finally:
-            self.is_pending, self._has_progress, self.was_raised = False, False, True
+            self.is_pending = False
+            self._has_progress = False
+            self.was_raised = True
         raise KeyboardInterrupt
 
     def raise_if_pending(self) -> None:

@@ -29,7 +29,9 @@ class DiskWrites:
     """``keep`` is the number of checkpoints to keep. The launcher learns of the writes through ``link``."""
 
     def __init__(self, directory: CheckpointDirectory, keep: int, link: SnapshotClient | None) -> None:
-        self._directory, self._keep, self._link = directory, keep, link
+        self._directory = directory
+        self._keep = keep
+        self._link = link
         self.status = DiskStatus(directory, STALL_S)
         self._write: Write | None = None
         self._is_failing = False

@@ -127,7 +127,8 @@ class FrozenParameters:
 
 def _evidence_on_host(data: torch.Tensor) -> _Evidence:
     """Both ends of a tensor share their pages with other data, so their bytes are compared."""
-    address, length = data.data_ptr(), data.nbytes
+    address = data.data_ptr()
+    length = data.nbytes
     first, end = pages = whole_pages(address, length)
     edges = ctypes.string_at(address, first - address), ctypes.string_at(end, address + length - end)
     return _Evidence(_form_of(data), edges, pages)

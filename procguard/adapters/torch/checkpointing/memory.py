@@ -65,7 +65,8 @@ class SnapshotMemory:
         self.nodes = nodes if self.link else ("",) * ranks.size
         self.neighbors = tuple(i for i, node in enumerate(self.nodes) if node == self.nodes[ranks.rank])
         if self.link is None:
-            self.slots, own = [], [Slot()]
+            self.slots = []
+            own = [Slot()]
         else:
             by_rank = self.link.slots(directory.path, len(self.neighbors), on_restart)
             self.slots = [slot for slots in by_rank for slot in slots]

@@ -58,7 +58,9 @@ class Mirroring:
     """Requests this rank's copies, and turns their outcomes into votes. ``nodes`` names each rank's node."""
 
     def __init__(self, link: MirrorLink, ranks: RankGroup, nodes: Sequence[str]) -> None:
-        self._link, self._ranks, self._nodes = link, ranks, nodes
+        self._link = link
+        self._ranks = ranks
+        self._nodes = nodes
         self._neighbors = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
         self.newest: Mirrored | None = None
         """The newest snapshot that all ranks have mirrored."""
@@ -92,7 +94,9 @@ class Mirroring:
 
         ``kept`` is the result of ``find_mirrored``. Its missing mirrors are sent immediately.
         """
-        ranks, link, own = self._ranks, self._link, None
+        ranks = self._ranks
+        link = self._link
+        own = None
         is_wanted = is_wanted and len(self._neighbors) < ranks.size and MIRRORS.read(os.environ) is not False
         try:
             if is_wanted and ranks.rank == self._neighbors[0]:
@@ -107,7 +111,8 @@ class Mirroring:
         peers = [msgspec.convert(peer, resolved(Peer)) for _, peer in found]
         place = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
         target_of = targets([name for name, _ in found])
-        target, is_paired = peers[target_of[place]], True
+        target = peers[target_of[place]]
+        is_paired = True
         self._target = f"{found[target_of[place]][0]} ({target.host}, port {target.port})"
         try:
             if own is not None:
@@ -125,7 +130,8 @@ class Mirroring:
 
     def begin(self, snapshot: str, step: int) -> None:
         """Record that a snapshot will be mirrored. ``send`` follows when it is sealed."""
-        self._sending, self._outcome = Mirrored(snapshot, step, time.time()), None
+        self._sending = Mirrored(snapshot, step, time.time())
+        self._outcome = None
         self._pace.copy_began(self._voted_at)
 
     def send(self, slot: Slot, snapshot: str) -> None:
@@ -162,7 +168,8 @@ class Mirroring:
             self._pace.copy_failed(self._voted_at if agreed.mirror_failed else -inf)
             self._failures += agreed.mirror_failed
         else:
-            self.newest, self._failures = self._sending, 0
+            self.newest = self._sending
+            self._failures = 0
             self._pace.copy_ended(self._outcome.copy_s)
         self._sending = None
 

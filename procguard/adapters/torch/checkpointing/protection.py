@@ -49,7 +49,10 @@ class Protection:
         *,
         outlives_process: bool,
     ) -> None:
-        self._check, self._ranks, self._console, self._topic = check, ranks, console, topic
+        self._check = check
+        self._ranks = ranks
+        self._console = console
+        self._topic = topic
         self._outlives_process = outlives_process
         self.step = 0
         """The newest step that the job could resume from."""
@@ -81,7 +84,8 @@ class Protection:
 
     def saved(self, state: CapturedState, *, is_copied: bool) -> None:
         """Collective. ``is_copied`` is False if this rank has kept no copy."""
-        step, self._pause_length = state.metadata.part.step, 0
+        step = state.metadata.part.step
+        self._pause_length = 0
         if state.obstacle:
             self._warn(f"its snapshots cannot be restored: {state.obstacle}")
             return
@@ -104,7 +108,8 @@ class Protection:
         self._is_checked = True
         sizes, lacking, problems = zip(*found, strict=True)
         if problem := next(filter(None, problems), ""):
-            self._is_unrestorable, self._has_warned = True, False
+            self._is_unrestorable = True
+            self._has_warned = False
             self._warn(f"its snapshots cannot be restored: {problem}")
             return True
         self._console.withdraw(self._topic)  # an earlier attempt may have warned

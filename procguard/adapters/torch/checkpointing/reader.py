@@ -70,15 +70,18 @@ class Reader:
         verify_checksums: bool,
     ):
         own = rank if rank in parts.ranks else parts.ranks[rank % len(parts.ranks)]
-        self.parts, self.part = parts, parts.read(own)
+        self.parts = parts
+        self.part = parts.read(own)
         self.skeleton = skeleton(self.part)
         self._chunks: dict[tuple[str, int], dict[tuple[int, ...], tuple[int, Chunk]]] = {}
         self._add(self.part)
         # After resharding, a rank's shards were saved at about the same relative position in the world.
-        sources, center = set(self.part.sources), (rank + 0.5) * self.part.ranks / size - 0.5
+        sources = set(self.part.sources)
+        center = (rank + 0.5) * self.part.ranks / size - 0.5
         others = (each for each in parts.ranks if each != own)
         self._unread = deque(sorted(others, key=lambda each: (each not in sources, abs(each - center))))
-        self._file_of, self._verify_checksums = file_of, verify_checksums
+        self._file_of = file_of
+        self._verify_checksums = verify_checksums
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
@@ -134,7 +137,9 @@ class Reader:
         self, node: TensorNode, offsets: Sequence[int], sizes: Sequence[int]
     ) -> Iterator[tuple[int, Chunk, list[tuple[int, int]]]]:
         """Yield the chunks that cover a box, each with its holder and the overlap in each dimension."""
-        known, examined, missing = self._chunks.setdefault((node.key, node.group), {}), 0, prod(sizes)
+        known = self._chunks.setdefault((node.key, node.group), {})
+        examined = 0
+        missing = prod(sizes)
         while True:
             for holder, chunk in [*known.values()][examined:]:
                 spans = [
@@ -167,7 +172,8 @@ class Reader:
             }
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
-            saved, parameter = TensorNode(*node[1:]), model.parameter_at(path)
+            saved = TensorNode(*node[1:])
+            parameter = model.parameter_at(path)
             if (
                 parameter is None
                 and path[:2] in model.loaded_in_place
@@ -190,7 +196,8 @@ class Reader:
 
     def _wrapper_record(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> dict[str, Any]:
         """Read the inner tensors of a subclass. Their layout has nothing to do with that of the parameter."""
-        fields, parameter = dict(_items(node)), model.parameter_at(path)
+        fields = dict(_items(node))
+        parameter = model.parameter_at(path)
         live = subclasses.inner_tensors(template) if subclasses.is_wrapper(template) else {}
         inner = {}
         for name, each in _items(fields.pop(subclasses.INNER_KEY)):
@@ -207,7 +214,8 @@ class Reader:
         return subclasses.unflatten(record, template, model.parameter_at(path))
 
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
-        data, offsets = local(target).detach(), offsets_of(target)
+        data = local(target).detach()
+        offsets = offsets_of(target)
         for holder, chunk, spans in self._covering(node, offsets, data.shape):
             box = _narrow_to(data, spans, offsets)
             is_plain = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
@@ -223,7 +231,9 @@ class Reader:
         return tensor
 
     def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
-        read_into, done, crc32 = self._file_of(holder, chunk.file), 0, 0
+        read_into = self._file_of(holder, chunk.file)
+        done = 0
+        crc32 = 0
         name = data_file(holder, chunk.file)
         while done < len(view):
             count = read_into(view[done : done + PIECE_BYTES], chunk.start + done)
@@ -240,7 +250,8 @@ class DryReader(Reader):
     """Decodes one rank's state without its data, so it neither allocates tensors nor changes live ones."""
 
     def __init__(self, part: Part) -> None:
-        self.part, self.skeleton = part, skeleton(part)
+        self.part = part
+        self.skeleton = skeleton(part)
 
     def _tensor(self, node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
         return torch.empty(node.shape, dtype=_dtype(node.dtype), device="meta")

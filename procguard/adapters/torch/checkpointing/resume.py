@@ -67,8 +67,10 @@ class Resumption:
         *,
         is_only_replica: bool,
     ) -> None:
-        self._mirrors, self._is_only_replica = mirrors, is_only_replica
-        self._memory, slots = memory, memory.slots
+        self._mirrors = mirrors
+        self._is_only_replica = is_only_replica
+        self._memory = memory
+        slots = memory.slots
         self._has_consolidated = False
         self._restored: str | None = None
         sealed = filter(None, (slot.read_sealed() for slot in slots))
@@ -77,7 +79,8 @@ class Resumption:
         self._trace = max(traces, default=(0.0, 0, ""))
         """The start, highest step and session of the latest attempt that has left a snapshot on this node."""
         self.reached_step = 0
-        self._directory, self._ranks = directory, ranks
+        self._directory = directory
+        self._ranks = ranks
         self._snapshots = {each.name: each for each in snapshots_in(slots)}
 
     def run(self, read: Callable[[Reader], dict[str, Any]], files: ExitStack) -> Resumed | None:
@@ -171,7 +174,8 @@ class Resumption:
             raise CheckpointError(f"cannot read {self._directory.dir_of(step)}: {error}") from error
 
     def _candidates(self) -> list[Candidate]:
-        rank, size = self._ranks.rank, self._ranks.size
+        rank = self._ranks.rank
+        size = self._ranks.size
         own = [
             (not each.is_suspect, each.step, each.name)
             for each in self._snapshots.values()
@@ -203,7 +207,8 @@ class Resumption:
         snapshots = [] if self._mirrors is None else list(self._snapshots.values())
         consolidation = Consolidation(self._directory, self._ranks, snapshots, self._mirrors or [])
         step = consolidation.run(self._memory if may_restore else None, awaits_any_node=self._is_only_replica)
-        self.reached_step, self._restored = max(self.reached_step, step), consolidation.restored
+        self.reached_step = max(self.reached_step, step)
+        self._restored = consolidation.restored
         self._snapshots = {
             each.name: each for each in snapshots_in(self._memory.slots) if each.name == self._restored
         }
@@ -249,7 +254,8 @@ def report_rollback(reached_step: int, step: int) -> None:
 
 def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared: bool) -> None:
     """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
-    (holders, part_of), saved_ranks = reader.parts, reader.part.ranks
+    (holders, part_of) = reader.parts
+    saved_ranks = reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
         return
     nodes = _optimizer_tensors(part_of(holders[-1]))

@@ -22,7 +22,8 @@ from procguard.adapters.torch import internals
 from procguard.system.logs import once_per_console
 
 SETTINGS_KEY = "settings"
-TORCH_SEED, DATA_SEED = "the seed of PyTorch", "the seed of the sample order"
+TORCH_SEED = "the seed of PyTorch"
+DATA_SEED = "the seed of the sample order"
 RANDOM_SEEDS_FROM = 2**32
 """Without ``torch.manual_seed``, each process has a random 64-bit seed, which is not a setting."""
 _NOT_SETTINGS = (
@@ -55,7 +56,8 @@ class ScriptSettings:
     def add(self, name: str, read: Callable[[], Mapping[str, Any]]) -> None:
         """Record the values that ``read`` returns now. Only the first call for a ``name`` counts."""
         if name not in self._readers:
-            self._readers[name], self._encoded = read, None
+            self._readers[name] = read
+            self._encoded = None
             self._own |= _as_text(read())
 
     def add_training(self, model: nn.Module, optimizer: Any) -> None:
@@ -79,7 +81,8 @@ class ScriptSettings:
         saved = json.loads(encoded or "{}")
         may_differ = () if is_same_rank else (TORCH_SEED, DATA_SEED)
         self._saved = {name: value for name, value in saved.items() if name not in may_differ}
-        self._logs, self._encoded = logs, None
+        self._logs = logs
+        self._encoded = None
 
     def report(self) -> None:
         """Log the edits, once. Call when the script's setup has had the chance to apply them."""
@@ -147,7 +150,8 @@ def scheduler_arguments(scheduler: Any) -> dict[str, Any]:
 
 
 def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
-    attributes, values = getattr(scheduler, "__dict__", {}), scheduler_arguments(scheduler)
+    attributes = getattr(scheduler, "__dict__", {})
+    values = scheduler_arguments(scheduler)
     for function in attributes.get("lr_lambdas", ()):  # as in the schedules of Transformers
         values |= function.keywords if isinstance(function, partial) else {}
     found = {f"{key} of {name}": value for key, value in values.items()}

@@ -57,7 +57,8 @@ from procguard.snapshots.schedule import OVERHEAD, Plan
 from procguard.snapshots.slots import Slot
 
 # Release 13b36b59 defined these constants here.
-COMPARE_FIRST, COMPARE_EVERY = voting.COMPARE_FIRST, voting.COMPARE_EVERY
+COMPARE_FIRST = voting.COMPARE_FIRST
+COMPARE_EVERY = voting.COMPARE_EVERY
 SLOW_BUFFER_BYTES = copying.SLOW_BUFFER_BYTES
 
 
@@ -116,8 +117,11 @@ class Snapshotter:
         check: RestoreCheck | None = None,
     ) -> None:
         self.directory = directory = CheckpointDirectory(options.checkpoint_dir)
-        self.files, self.reached_step = ExitStack(), 0
-        self._ranks, self._replica, self._exits_on_restart = ranks, replica, exits_on_restart
+        self.files = ExitStack()
+        self.reached_step = 0
+        self._ranks = ranks
+        self._replica = replica
+        self._exits_on_restart = exits_on_restart
         self._resources = ExitStack()
         self._memory = memory = SnapshotMemory(directory, ranks, self._on_restart, self._resources)
         self._writes = writes = DiskWrites(directory, options.keep_checkpoints, memory.link)
@@ -180,7 +184,10 @@ class Snapshotter:
             raise
 
     def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
-        ranks, memory, loader, pool = self._ranks, self._memory, self._loader, self._pool
+        ranks = self._ranks
+        memory = self._memory
+        loader = self._loader
+        pool = self._pool
         loader.model.compare_optimizers(ranks.gather)
         self._claim.check()
         with ExitStack() as stack:
@@ -254,12 +261,15 @@ class Snapshotter:
 
     def step_ended(self, step: int) -> bool:
         """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
-        agreed, protection, self.just_saved = self._voter.result(), self._protection, None
+        agreed = self._voter.result()
+        protection = self._protection
+        self.just_saved = None
         if agreed is None or agreed.is_discarded:
             return False
         if agreed.is_withheld or (protection is not None and protection.skips_step()):
             return agreed.wants_stop
-        decision, serial = self._voter.decide(agreed), self._voter.serial
+        decision = self._voter.decide(agreed)
+        serial = self._voter.serial
         buffer = self._pool.apply(agreed, decision)
         if self._state.is_on_every_node and not agreed.is_writing:
             self._pool.abandon_stale_mirror()
@@ -275,7 +285,8 @@ class Snapshotter:
     def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
         may_save = self.may_save(step)
         try:
-            state, snapshot = self._state.capture(step, self._voter.serial), None
+            state = self._state.capture(step, self._voter.serial)
+            snapshot = None
         except CaptureFailed as failure:
             assert self._protection is not None
             self._voter.record_failed_copy()
@@ -359,8 +370,10 @@ class Snapshotter:
 
     def status(self) -> CheckpointStatus:
         """Return the newest snapshot, checkpoint and mirror. Never blocks on disk I/O."""
-        pool, disk = self._pool, self._writes.status
-        snapshot, checkpoint = pool.newest if self._memory.link else None, disk.newest
+        pool = self._pool
+        disk = self._writes.status
+        snapshot = pool.newest if self._memory.link else None
+        checkpoint = disk.newest
         status = CheckpointStatus(
             snapshot.step if snapshot else None,
             _age_s(snapshot.at) if snapshot else None,
@@ -371,7 +384,8 @@ class Snapshotter:
         )
         expects_mirror = pool.mirroring is not None and not pool.mirroring.keeps_failing
         if mirrored := pool.mirroring and pool.mirroring.newest:
-            status.mirror_step, status.mirror_age_s = mirrored.step, _age_s(mirrored.at)
+            status.mirror_step = mirrored.step
+            status.mirror_age_s = _age_s(mirrored.at)
         elif len(set(self._memory.nodes)) > 1 and self._state.is_on_every_node and not expects_mirror:
             # The job would resume from a surviving node's snapshot, and reseed the lost ranks.
             status.mirror_step, status.mirror_age_s = status.snapshot_step, status.snapshot_age_s

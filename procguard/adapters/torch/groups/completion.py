@@ -25,7 +25,8 @@ WAIT_S = 0.05
 """The longest single wait for an operation. Interpreter shutdown may be delayed by this much."""
 BRIEF_WAIT_S = 0.005
 """The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
-POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
+POLL_S_MIN = 0.00005
+POLL_S_MAX = 0.001
 POLL_GROWTH = 1.2
 """With this factor per poll, polling adds at most about a fifth to an operation's duration."""
 ABANDONED_POLL_S = 0.05
@@ -101,7 +102,8 @@ class CompletionWatcher:
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
-        backend_refs, self._abort = [self._abort], lambda: None
+        backend_refs = [self._abort]
+        self._abort = lambda: None
         release_when(lambda: all(operation.is_released() for operation in left), backend_refs)
 
     def _await(self, operation: Operation) -> bool:
@@ -153,7 +155,8 @@ def wait_briefly(operation: Operation) -> None:
 
 
 def poll_until(has_ended: Callable[[], bool], timeout_s: float) -> None:
-    deadline, pause_s = time.monotonic() + timeout_s, POLL_S_MIN
+    deadline = time.monotonic() + timeout_s
+    pause_s = POLL_S_MIN
     while not has_ended() and time.monotonic() < deadline:
         time.sleep(pause_s)
         pause_s = min(pause_s * POLL_GROWTH, POLL_S_MAX)

@@ -56,7 +56,8 @@ class TorchWork(GroupWork[TorchQuorum]):
 
     def wait_for_device(self, limit: timedelta) -> timedelta:
         """Wait until this rank's GPU has produced the operands, and return what is left of ``limit``."""
-        is_computing, began = self._is_computing, time.monotonic()
+        is_computing = self._is_computing
+        began = time.monotonic()
         if is_computing is None:
             return limit
         poll_until(lambda: self._future.done() or not is_computing(), limit.total_seconds())
@@ -126,7 +127,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             CollectiveError: a peer is unreachable.
         """
         check_configure_args(handles, rank, quorum_id, split_handle)
-        config, timeout_s = QuorumConfig(quorum_id, rank, tuple(handles)), positive_seconds(timeout)
+        config = QuorumConfig(quorum_id, rank, tuple(handles))
+        timeout_s = positive_seconds(timeout)
         quorum = self._switch_quorum(config, timeout_s)
         if config.world_size == 1:
             quorum.finish(quorum.connect_task)
@@ -159,7 +161,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         payload = Payload(
             buffers, op, self.device_type, quorum.config.world_size, self._pool, in_place, self._stages_cuda
         )
-        task, is_in_place = Task(payload), payload.is_in_place
+        task = Task(payload)
+        is_in_place = payload.is_in_place
         if step is None or quorum.config.world_size == 1:
             waits = quorum.submit(task)
         else:
@@ -189,7 +192,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         Checking one neighbor is enough, because the all-reduce cannot complete until every rank launches it.
         The check must precede the launch, because Gloo terminates the process if tensor sizes differ.
         """
-        flats, (step, op, digest, _) = task.payload.flats, announcement
+        flats = task.payload.flats
+        (step, op, digest, _) = announcement
         quorum.register(task)
         if quorum.may_use_ring and flats and RING_DTYPES.issuperset([each.dtype for each in flats]):
             in_place = InPlace(step, op, digest, [each.numpy() for each in flats])
@@ -223,7 +227,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then connect the backend. Ranks exchange ``Store`` entries over the ring."""
-        config, store = quorum.config, dist.HashStore()
+        config = quorum.config
+        store = dist.HashStore()
         # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
         limit = 2 * max(timeout, timedelta(seconds=quorum.timeout_s))
         quorum.may_use_ring = not await_ranks(self._ring, config, limit, has_own_route(self._host))

@@ -82,7 +82,8 @@ class NcclBackend:
         self._config = config
         self._timeout_s = timeout_s
         self._device = device
-        self._barrier, self._waiting = barrier, waiting
+        self._barrier = barrier
+        self._waiting = waiting
         with torch.cuda.device(device), _environment_lock, replaced(os.environ, WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
@@ -120,7 +121,8 @@ class NcclBackend:
         it connects. So a barrier precedes any collective that might select a new algorithm: one with a new
         combination of dtype, reduce op and size (rounded to a power of two).
         """
-        stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
+        stream = torch.cuda.current_stream(self._device)
+        done = torch.cuda.Event()
         ready = self._inputs_ready_event = stream.record_event()
         kinds = {(flat.dtype, payload.op, flat.nbytes.bit_length()) for flat in payload.flats}
         is_new = not kinds <= self._seen_collective_kinds
@@ -185,8 +187,10 @@ class NcclBackend:
             def has_ended() -> bool:
                 return done.query() or self._has_completed(works) or time.monotonic() > deadline
 
-            problem, deliver = partial(self._get_error, works), partial(self._deliver, on_complete)
-            is_free, poll = partial(_kernels_finished, payload.flats, done), partial(poll_until, has_ended)
+            problem = partial(self._get_error, works)
+            deliver = partial(self._deliver, on_complete)
+            is_free = partial(_kernels_finished, payload.flats, done)
+            poll = partial(poll_until, has_ended)
             self._watcher.add(Operation(has_ended, problem, deliver, is_free, poll, ready.query))
 
     def _check_open(self) -> None:

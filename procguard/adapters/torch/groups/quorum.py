@@ -77,7 +77,8 @@ class TorchQuorum(GroupQuorum):
             with self._lock:
                 if task not in self._tasks:
                     return WaitHandles()
-                backend, payload = self._backend, task.payload
+                backend = self._backend
+                payload = task.payload
             if backend is not None:
                 try:
                     return backend.allreduce(payload, partial(self._on_complete, task, check))

@@ -63,7 +63,9 @@ class RankGroup:
     """
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
-        self.rank, self.size, self.check = rank, size, check
+        self.rank = rank
+        self.size = size
+        self.check = check
         self._group = _new_group(size) if size > 1 else None
 
     def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:

@@ -27,7 +27,8 @@ from procguard.adapters.collective.links import Kind, greet, split_handle
 from procguard.adapters.torch.groups.backends import check_gloo_interfaces
 
 PROBE_TIMEOUT_S = 0.5
-POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
+POLL_S_MIN = 0.0005
+POLL_S_MAX = 0.01
 
 
 def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta, flag: bool = False) -> bool:

@@ -54,7 +54,8 @@ zero_all = torch._foreach_zero_
 norms_of_all = torch._foreach_norm
 outside_of_dynamo: Callable[[T], T] = torch._disable_dynamo
 """Like ``torch.compiler.disable``, but imports Dynamo only when the function is called."""
-referrers, referents = gc.get_referrers, gc.get_referents
+referrers = gc.get_referrers
+referents = gc.get_referents
 current_backward = torch._C._current_graph_task_id
 """Returns the ID of the innermost running backward pass, or -1."""
 current_autograd_node = torch._C._current_autograd_node
@@ -130,7 +131,8 @@ def stream_ids(device: torch.device) -> Iterator[int]:
 
 def parameter_ids(module: Any) -> set[int]:
     """Return the IDs of a model's parameters, and possibly that of None, without a Python call for each."""
-    modules, seen = [module], {id(module), id(None)}
+    modules = [module]
+    seen = {id(module), id(None)}
     for parent in modules:
         for child in parent._modules.values():
             if id(child) not in seen:
@@ -268,7 +270,8 @@ def default_store() -> dist.Store:
 
 def gloo_options(timeout: timedelta, devices: list[Any]) -> Any:
     options = dist.ProcessGroupGloo._Options()
-    options._timeout, options._devices = timeout, devices
+    options._timeout = timeout
+    options._devices = devices
     return options
 
 

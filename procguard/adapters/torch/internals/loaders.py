@@ -170,13 +170,15 @@ class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
         return self._tracker.draw(super()._next_index)
 
     def catch_up(self) -> None:
-        tracker, reader = self._tracker, self._dataset_fetcher
+        tracker = self._tracker
+        reader = self._dataset_fetcher
         if tracker.must_seek:
             with tracker.loading():
                 tracker.seek(lambda requests: {0: reader.seek(requests[0])}, self._next_index())
 
     def __next__(self) -> Any:
-        tracker, reader = self._tracker, self._dataset_fetcher
+        tracker = self._tracker
+        reader = self._dataset_fetcher
         if tracker.take_placeholder(self):
             return copy.copy(self._tracker.placeholder)
         self.catch_up()
@@ -211,7 +213,8 @@ class _WorkerIterator(SeededIterator):
         self._tracker = tracker
         worker = tracker.before_iterator(loader)
         own = loader.worker_init_fn, loader.collate_fn
-        loader.worker_init_fn, loader.collate_fn = worker.initialize, worker.collate
+        loader.worker_init_fn = worker.initialize
+        loader.collate_fn = worker.collate
         try:
             super().__init__(loader, tracker.choose_base_seed)
         finally:

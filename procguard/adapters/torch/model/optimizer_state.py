@@ -20,7 +20,8 @@ class OptimizerList:
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[int, Any] = {}
-        groups, first = [], 0
+        groups = []
+        first = 0
         for each in self.optimizers:
             own = each.state_dict()
             state |= {first + index: values for index, values in own["state"].items()}

@@ -26,7 +26,8 @@ def local_tensors(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
     """Add the missing ``groups``, and make the script's own later ``add_param_group`` of each a no-op."""
     optimizer = getattr(optimizer, "optimizer", optimizer)  # unwraps Accelerate's optimizer
-    add, restored = optimizer.add_param_group, [set(map(id, group)) for group in groups]
+    add = optimizer.add_param_group
+    restored = [set(map(id, group)) for group in groups]
     for group in groups:
         add({"params": list(group)})
 

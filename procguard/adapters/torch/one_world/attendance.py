@@ -30,7 +30,8 @@ FIRST_STEPS = 2
 """Before their vote, these steps have collectives that an absent rank could not answer."""
 CALL_KEYS = 16
 """Reusing a few keys keeps the store from growing with each slow step."""
-INTERVAL_MIN_S, INTERVAL_MAX_S = 0.002, 1.0
+INTERVAL_MIN_S = 0.002
+INTERVAL_MAX_S = 1.0
 CLOSE_TIMEOUT_S = 2.0
 FIRST_UPDATE_S = 1.0
 """How long a call waits for a rank that has begun another pass, and may be about to end the same step."""
@@ -59,19 +60,24 @@ class Attendance:
     """
 
     def __init__(self, session: Session) -> None:
-        self._session, self._ranks, self._store = session, session.ranks, None
+        self._session = session
+        self._ranks = session.ranks
+        self._store = None
         if self._ranks.size > 1:
             name = self._ranks.gather(uuid.uuid4().hex)[0]  # a store can outlive an attempt
             self._store = dist.PrefixStore(f"procguard/attendance/{name}", internals.default_store())
         self.has_skipped = False
-        self._pid, self._votes, self._ended_steps = os.getpid(), 0, 0
+        self._pid = os.getpid()
+        self._votes = 0
+        self._ended_steps = 0
         self._skips_until = -1
         self._has_begun_pass = False
         self._left_at_step = 0
         self._uneven_epoch: int | None = None
         self._absence: _Absence | None = None
         self._thread: threading.Thread | None = None
-        self._lock, self._is_back = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._is_back = threading.Event()
         self._is_back.set()
 
     # --- with batches -------------------------------------------------------------------------------
@@ -83,7 +89,8 @@ class Attendance:
             session.skip_step(step)
             return
         session.is_vote_discarded()  # collects the thread's last vote
-        self._votes, self._uneven_epoch = self._votes + 1, None
+        self._votes = self._votes + 1
+        self._uneven_epoch = None
         before = session.step
         # Between two passes, this rank just waits, because its peers may still be in their validation.
         with self._calling(_Call(self._votes, step)) if is_inside_pass else nullcontext():
@@ -148,10 +155,13 @@ class Attendance:
         if absence is not None and self._have_all_left_at_different_steps(absence):
             # The peers' further steps were their own, so this rank must not wait until it has trained them.
             self._stop_answering()
-            self._skips_until, self._uneven_epoch, self.has_skipped = step, absence.epoch, True
+            self._skips_until = step
+            self._uneven_epoch = absence.epoch
+            self.has_skipped = True
         if self._uneven_epoch is None or self._uneven_epoch == epoch:
             return False
-        self._skips_until, self._uneven_epoch = -1, None
+        self._skips_until = -1
+        self._uneven_epoch = None
         return True
 
     def close(self) -> None:
@@ -195,7 +205,9 @@ class Attendance:
         with self._lock:
             if not is_back.is_set():
                 self._session.discard_vote()
-                self._votes, self._skips_until, self.has_skipped = call.vote, call.step, True
+                self._votes = call.vote
+                self._skips_until = call.step
+                self.has_skipped = True
 
 
 def _call_key(vote: int) -> str:

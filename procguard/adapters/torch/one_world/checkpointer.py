@@ -110,7 +110,8 @@ class Checkpointer:
                 "snapshot_buffers": snapshot_buffers,
             }
         )
-        loaders, model = _as_list(loader), wrappers.inner_model(model)
+        loaders = _as_list(loader)
+        model = wrappers.inner_model(model)
         objects = {
             name: value
             for name, value in (state or {}).items()

@@ -22,7 +22,8 @@ def exit_if_warm_start_differs(
     # The report excuses a difference that the fault may have caused. So may the warm start.
     step_differs |= any(name in each.uncertain for each in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS))
     pending = getattr(sys.modules.get(TRIAL_MODULE), "pending", None)
-    trial, own = pending.pop() if pending else None, ""
+    trial = pending.pop() if pending else None
+    own = ""
     if trial is not None:
         own = "its repeated step differs from the first attempt" if step_differs else trial.difference()
     if not (difference := max(ranks.gather(own))):

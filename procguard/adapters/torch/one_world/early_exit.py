@@ -41,7 +41,8 @@ def record_end_at_exit(storage: Storage, step: int) -> None:
 
 def was_interrupted(left_by: Process, storage: Storage, step: int) -> bool:
     """Return whether the rest of the script has yet to run, after a process has left the loop at ``step``."""
-    (launch, pid), (own_launch, own_pid) = left_by, this_process()
+    (launch, pid) = left_by
+    (own_launch, own_pid) = this_process()
     if not (launch and own_launch):
         return False
     if launch == own_launch:

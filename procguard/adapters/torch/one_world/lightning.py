@@ -126,8 +126,11 @@ class _Loop:
         self, trainer: Any, training: Training, manager: OneWorldManager, patches: ExitStack
     ) -> None:
         self._manager = manager
-        self._trainer, self._training, self._patches = trainer, training, patches
-        self._fit, self._epochs = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._trainer = trainer
+        self._training = training
+        self._patches = patches
+        self._fit = trainer.fit_loop
+        self._epochs = trainer.fit_loop.epoch_loop
         self._position = DataPosition(report_progress)
         self._creation = Creation(epoch=0, rng=None, numbers=[])
         self._validation_creation: Creation | None = None
@@ -255,7 +258,8 @@ class _Loop:
         }
 
     def save(self) -> LoopRecord:
-        trainer, fetcher = self._trainer, self._fit._data_fetcher
+        trainer = self._trainer
+        fetcher = self._fit._data_fetcher
         batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
         sums, log_calls = self._sums.save()
         # With manual optimization, only the module knows whether its gradients are still needed.
@@ -276,7 +280,8 @@ class _Loop:
         }
 
     def load(self, saved: LoopRecord) -> list[str]:
-        trainer, self._saved = self._trainer, saved
+        trainer = self._trainer
+        self._saved = saved
         self._fit.load_state_dict(saved["progress"])
         loops = [self._fit, self._epochs]
         # Lightning's own restart would guess which hooks had run. A snapshot is always between two batches.
@@ -300,7 +305,8 @@ class _Loop:
             original()
 
     def _restore_loaders(self) -> None:
-        trainer, saved = self._trainer, self._saved
+        trainer = self._trainer
+        saved = self._saved
         epoch, rng_state = saved["loaders_created"]
         creation = Creation(epoch=epoch, rng=rng_state, numbers=saved["numbers_before_loaders"])
         if saved.get("keeps_iterator"):  # another setup would take a batch from it
@@ -331,7 +337,8 @@ class _Loop:
             self._total_batches = self._epochs.batch_progress.total.ready
 
     def _return_to_position(self, fetcher: Any) -> None:
-        trainer, saved = self._trainer, self._saved
+        trainer = self._trainer
+        saved = self._saved
         position = saved["position"]
         self._skipped = saved["skipped"]
         self._sums.load(decoded(saved["sums"]), saved.get("log_calls", {}))
@@ -346,7 +353,8 @@ class _Loop:
                 position["batches"] * saved["ranks"] // trainer.world_size, self._fit.max_batches - 1
             )
             batches -= batches % trainer.accumulate_grad_batches
-            position, self._skipped = for_other_ranks(position, batches), 0
+            position = for_other_ranks(position, batches)
+            self._skipped = 0
             vars(current := self._epochs.batch_progress.current).update(dict.fromkeys(vars(current), batches))
 
         def fetches() -> Iterator[Any]:
@@ -362,7 +370,8 @@ class _Loop:
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
 
     def _advance(self, original: Method, fetcher: Any) -> None:
-        trainer, engine = self._trainer, self._trainer.strategy.model
+        trainer = self._trainer
+        engine = self._trainer.strategy.model
         if trainer.strategy.handles_gradient_accumulation and hasattr(engine, "micro_steps"):
             is_accumulating = engine.micro_steps % engine.gradient_accumulation_steps()
         else:

@@ -20,7 +20,8 @@ from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import is_dtensor
 from procguard.system.logs import once_per_console
 
-SAVE, LOAD = "on_save_checkpoint", "on_load_checkpoint"
+SAVE = "on_save_checkpoint"
+LOAD = "on_load_checkpoint"
 SAME_KEY = "__procguard_same_as__"
 
 _log = logging.getLogger(__name__)
@@ -54,7 +55,8 @@ class CheckpointHooks:
         if not hooks:
             return HooksRecord(checkpoint=None, failed=self._failed)
         attributes = AttributeBackup([self._trainer.lightning_module, *(owner for _, owner in hooks)])
-        tensors, self._is_first_call = self._back_up(is_rare=self._is_first_call), False
+        tensors = self._back_up(is_rare=self._is_first_call)
+        self._is_first_call = False
         checkpoint = self._checkpoint()
         originals = dict(_objects_in(checkpoint))  # keeps them alive, so that their IDs stay unique
         paths = {id(each): path for path, each in originals.items()}
@@ -92,7 +94,8 @@ class CheckpointHooks:
         """The hooks may have side effects, so they run here only if their tensors may be sharded."""
         if not any(map(is_dtensor, self._trainer.lightning_module.parameters())):
             return HooksRecord(checkpoint=None, failed=[])
-        record, self._failed = self.save(), []
+        record = self.save()
+        self._failed = []
         return record
 
     def load(self, record: HooksRecord) -> list[str]:
@@ -103,8 +106,10 @@ class CheckpointHooks:
         originals = dict(_objects_in(live))
         saved = decoded(record["checkpoint"], live, lost, f"{SAVE}()")
         checkpoint = _mapped(saved, lambda each: originals.get(each[SAME_KEY]) if _is_path(each) else each)
-        module, owners = self._trainer.lightning_module, dict(self._owners())
-        attributes, tensors = AttributeBackup([module, *owners.values()]), self._back_up(is_rare=True)
+        module = self._trainer.lightning_module
+        owners = dict(self._owners())
+        attributes = AttributeBackup([module, *owners.values()])
+        tensors = self._back_up(is_rare=True)
         for name, owner in sorted(owners.items(), key=lambda item: item[1] is not module):  # as in Lightning
             if name not in record["failed"]:
                 try:
@@ -118,8 +123,10 @@ class CheckpointHooks:
         return lost
 
     def _owners(self) -> Iterator[tuple[str, Any]]:
-        trainer, package = self._trainer, self._package
-        module, plugin = trainer.lightning_module, trainer.precision_plugin
+        trainer = self._trainer
+        package = self._package
+        module = trainer.lightning_module
+        plugin = trainer.precision_plugin
         if _has_both_hooks(plugin, package.plugins.Precision):
             yield type(plugin).__name__, plugin
         yield from named_by_class(
@@ -135,7 +142,8 @@ class CheckpointHooks:
     def _checkpoint(self) -> dict[str, Any]:
         """Lightning's own would gather sharded state, and call every save hook."""
         trainer = self._trainer
-        module, loops = trainer.lightning_module, ("fit_loop", "validate_loop", "test_loop", "predict_loop")
+        module = trainer.lightning_module
+        loops = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
         is_whole = engine_state(trainer.strategy.model, []) is None
         optimizers = [each for each in trainer.optimizers if is_whole and not is_sharded(each)]
         checkpoint = {

@@ -26,10 +26,13 @@ def arguments_for_all_ranks(arguments: Mapping[str, Any], *, is_fitting: bool) -
 
     A script may evaluate on one rank with ``devices=1``, so that is overridden only once it calls ``fit``.
     """
-    ranks, local_ranks = TrainerSettings.read().group_world_size or 1, int(os.getenv("LOCAL_WORLD_SIZE", "1"))
-    devices, strategy = str(arguments.get("devices", "auto")), arguments.get("strategy", "auto")
+    ranks = TrainerSettings.read().group_world_size or 1
+    local_ranks = int(os.getenv("LOCAL_WORLD_SIZE", "1"))
+    devices = str(arguments.get("devices", "auto"))
+    strategy = arguments.get("strategy", "auto")
     kind = strategy if isinstance(strategy, str) else type(strategy).__name__
-    is_ddp, is_single = kind == "DDPStrategy" or kind.startswith("ddp"), kind == "SingleDeviceStrategy"
+    is_ddp = kind == "DDPStrategy" or kind.startswith("ddp")
+    is_single = kind == "SingleDeviceStrategy"
     if ranks == 1 or ranks % local_ranks or dist.is_initialized():  # the script has arranged its ranks itself
         return {}
     if devices not in ("auto", "-1", "1", str(local_ranks)) or not (is_ddp or is_single or kind == "auto"):

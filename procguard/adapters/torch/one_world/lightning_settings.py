@@ -17,7 +17,8 @@ from procguard.adapters.torch.one_world.trainer_session import wrap
 
 class LightningSettings:
     def __init__(self, trainer: Any, patches: ExitStack) -> None:
-        self._trainer, connector = trainer, trainer._checkpoint_connector
+        self._trainer = trainer
+        connector = trainer._checkpoint_connector
         self._model = InitialModel(None, {})
         wrap(patches, connector, "_restore_modules_and_callbacks", self._restore_modules)
         wrap(patches, connector, "restore_training_state", self._restore_training)

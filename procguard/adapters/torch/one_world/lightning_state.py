@@ -96,7 +96,8 @@ class EpochSums:
 
     def save(self) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
         """Return the sums, and the arguments with which each was logged."""
-        sums, calls = dict(self._sums), dict(self._calls)
+        sums = dict(self._sums)
+        calls = dict(self._calls)
         for key, result in self._results.items():
             if result.is_tensor and result.meta.on_epoch and not result.has_reset:
                 sums[key] = {name: getattr(result, name) for name in result._defaults}
@@ -114,7 +115,8 @@ class EpochSums:
 
     def end_epoch(self, original: Callable[..., Any]) -> None:
         """Add the names that the module has logged in this epoch, but not since the resume."""
-        module, calls = self._trainer.lightning_module, self._calls
+        module = self._trainer.lightning_module
+        calls = self._calls
         missing = {key: sums for key, sums in self._sums.items() if key in calls}
         self.load({}, {})
         for key, sums in missing.items():

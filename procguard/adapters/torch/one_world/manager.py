@@ -34,7 +34,8 @@ class OneWorldManager:
     expected_replicas = 1
 
     def __init__(self, read_step: Callable[[], int], *, has_checkpoints: bool) -> None:
-        self._read_step, self.has_checkpoints = read_step, has_checkpoints
+        self._read_step = read_step
+        self.has_checkpoints = has_checkpoints
         self.registered = Registered()
         self._session: Session | None = None
         self._wants_stop = False

@@ -37,7 +37,9 @@ class ResumeCheck:
     """One rank's part of the check. It never changes training, and stops only a warm attempt."""
 
     def __init__(self, snapshots: Snapshotter, ranks: RankGroup, optimizers: Sequence[Any]) -> None:
-        self._snapshots, self._ranks, self._optimizers = snapshots, ranks, optimizers
+        self._snapshots = snapshots
+        self._ranks = ranks
+        self._optimizers = optimizers
         self._recorder: StepRecorder | None = None
         self._resume: _Resume | None = None
         self._is_low_precision = False
@@ -104,7 +106,8 @@ class ResumeCheck:
                 self._is_low_precision |= may_have_low_precision(optimizer)
 
     def _report(self, resume: _Resume, repeat: StepRecorder) -> None:
-        own, console = Comparison(), self._snapshots.console
+        own = Comparison()
+        console = self._snapshots.console
         is_same_data = findings.take_data_comparison()
         if resume.ranks != self._ranks.size:
             console.show(

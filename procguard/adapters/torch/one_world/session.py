@@ -94,9 +94,13 @@ class Session:
     ) -> None:
         environment = TrainerSettings.read()
         timeout = require_positive_timedelta("timeout", environment.timeout or timeout)
-        self._state, self._settings = state, settings
-        self.signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
-        self.step, self._earlier_steps, self._pid = 0, earlier_steps, os.getpid()
+        self._state = state
+        self._settings = settings
+        self.signals = StopSignals(stop_signals)
+        self._ctrl_c = CtrlC()
+        self.step = 0
+        self._earlier_steps = earlier_steps
+        self._pid = os.getpid()
         self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
         self._numbers = ScriptNumbers()
@@ -336,7 +340,9 @@ class _Updates:
     """
 
     def __init__(self, state: JobState, snapshots: Snapshotter, settings: ScriptSettings) -> None:
-        self._model, self._snapshots, self._settings = state.model.model, snapshots, settings
+        self._model = state.model.model
+        self._snapshots = snapshots
+        self._settings = settings
         optimizers = (
             []
             if state.engine
@@ -346,7 +352,8 @@ class _Updates:
         for each in optimizers:
             with suppress(AttributeError):  # a wrapper, such as ``PostLocalSGDOptimizer``, has no hooks
                 self._hooks.append(each.register_step_pre_hook(self._before_update))
-        self.are_visible, self.is_unsaved = 0 < len(self._hooks) == len(optimizers), False
+        self.are_visible = 0 < len(self._hooks) == len(optimizers)
+        self.is_unsaved = False
         self._trains_model = WeakKeyDictionary[Any, bool]()
         self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
 

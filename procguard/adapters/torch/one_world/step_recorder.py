@@ -22,9 +22,14 @@ from procguard.arrays.dtensors import local
 from procguard.snapshots.fingerprints import Fingerprint, Update
 
 # With these limits, a fingerprint fits in the header page of its snapshot.
-BATCHES_MAX, UPDATES_MAX, RATES_MAX = 2, 2, 32
-TENSORS, BATCH_ELEMENTS, PARAMETER_ELEMENTS = 4, 128, 16
-LEAVES_MAX, DEPTH_MAX = 64, 6
+BATCHES_MAX = 2
+UPDATES_MAX = 2
+RATES_MAX = 32
+TENSORS = 4
+BATCH_ELEMENTS = 128
+PARAMETER_ELEMENTS = 16
+LEAVES_MAX = 64
+DEPTH_MAX = 6
 DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16}
 DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
 """``torch.cat`` can join any of these."""
@@ -40,7 +45,9 @@ class Sample:
         for each in tensors:
             if (elements := _elements(each, count)) is not None:
                 by_device.setdefault(elements.device, []).append(elements)
-        self._suffix, self._copies, self._events = suffix, [], []
+        self._suffix = suffix
+        self._copies = []
+        self._events = []
         for device, parts in by_device.items():
             joined = torch.cat(parts)
             is_ready = joined.is_cpu and joined.dtype is torch.float32
@@ -70,7 +77,8 @@ class StepRecorder:
     def __init__(
         self, snapshot: str, optimizers: Sequence[Any], store: Callable[[Fingerprint], None]
     ) -> None:
-        self.fingerprint, self._store = Fingerprint(snapshot), store
+        self.fingerprint = Fingerprint(snapshot)
+        self._store = store
         self._optimizers = optimizers
         self._pending = deque[tuple[Callable[..., None], Sequence[Sample]]]()
         self._batches = self._updates = 0
@@ -108,7 +116,8 @@ class StepRecorder:
     def step_ended(self) -> None:
         with self._recording():
             if not self._has_ended:
-                self._has_ended, self._open = True, None
+                self._has_ended = True
+                self._open = None
                 self._pending.append(
                     (partial(setattr, self.fingerprint, "next_rates"), [_rates(self._optimizers)])
                 )
@@ -185,7 +194,8 @@ def _some_parameters(optimizer: Any) -> list[torch.Tensor]:
     """Return trained parameters from all over the model, without examining each of its thousands."""
     groups = [group["params"] for group in optimizer.param_groups]
     spacing = -(-sum(map(len, groups)) // TENSORS)
-    chosen, index = [], 0
+    chosen = []
+    index = 0
     for parameters in groups:
         while index < len(parameters):
             if parameters[index].requires_grad:

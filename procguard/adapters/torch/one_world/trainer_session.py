@@ -67,7 +67,8 @@ class TrainerSession:
             )
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
-        self._training, self.schedules = training, schedules
+        self._training = training
+        self.schedules = schedules
         self._is_on_gpu = any(each.is_cuda for each in model.parameters())
         """Only then does a copy overlap with the next step. Otherwise, a snapshot is sealed immediately."""
         self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]

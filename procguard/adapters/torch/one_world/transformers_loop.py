@@ -61,7 +61,8 @@ _log.addFilter(once_per_console)
 
 def _exported_state(callbacks: list[Any]) -> Registered:
     """Return what the Trainer's own checkpoint holds of callbacks that implement ``ExportableState``."""
-    exportable, registered = sys.modules["transformers.trainer_callback"].ExportableState, Registered()
+    exportable = sys.modules["transformers.trainer_callback"].ExportableState
+    registered = Registered()
     for name, each in named_by_class([each for each in callbacks if isinstance(each, exportable)]).items():
         registered.add(name, partial(_set_attributes, each), _ExportedAttributes(name, each).save)
     return registered
@@ -71,7 +72,8 @@ class _ExportedAttributes:
     """Calls a callback's ``state()``. A Trainer that does not save never calls it, so it may not work."""
 
     def __init__(self, name: str, callback: Any) -> None:
-        self._name, self._callback = name, callback
+        self._name = name
+        self._callback = callback
         self._has_worked = self._has_warned = False
 
     def save(self) -> Any:
@@ -146,9 +148,13 @@ class Loop:
         patches: ExitStack,
         settings: TrainerScriptSettings,
     ) -> None:
-        self._manager, self._settings = manager, settings
-        self._trainer, self._training, self._patches = trainer, training, patches
-        self._position, self._listening = DataPosition(report_progress), patches.enter_context(ExitStack())
+        self._manager = manager
+        self._settings = settings
+        self._trainer = trainer
+        self._training = training
+        self._patches = patches
+        self._position = DataPosition(report_progress)
+        self._listening = patches.enter_context(ExitStack())
         self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
         self._skipped = 0
         self._script_model = trainer.model
@@ -234,7 +240,8 @@ class Loop:
 
     def _samples_per_step(self) -> tuple[int, int]:
         """Return those of the saved job and of this one."""
-        saved, accumulation = self._saved, self._accumulation
+        saved = self._saved
+        accumulation = self._accumulation
         before = saved["samples_per_batch"] * saved.get("batches_per_step", accumulation)
         return before, self._samples_per_batch() * accumulation
 
@@ -253,8 +260,11 @@ class Loop:
         }
 
     def load(self, saved: LoopRecord) -> list[str]:
-        trainer, self._saved, self._has_loaded = self._trainer, saved, True
-        self._first_epoch, self._skipped = saved["epoch"], saved["skipped"]
+        trainer = self._trainer
+        self._saved = saved
+        self._has_loaded = True
+        self._first_epoch = saved["epoch"]
+        self._skipped = saved["skipped"]
         self._is_complete = self._max_steps == saved["finished_at"]
         before, now = self._samples_per_step()
         if before == now and saved["samples_per_batch"] == self._samples_per_batch():
@@ -264,7 +274,8 @@ class Loop:
             accumulation = trainer.args.gradient_accumulation_steps
             samples = (self._skipped + saved["position"]["batches"]) * saved["samples_per_batch"]
             batches = samples // self._samples_per_batch() // accumulation * accumulation
-            self._skipped, self._saved = 0, {**saved, "position": for_other_ranks(saved["position"], batches)}
+            self._skipped = 0
+            self._saved = {**saved, "position": for_other_ranks(saved["position"], batches)}
         return []
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -295,8 +306,10 @@ class Loop:
             return original(*args, **kwargs)
 
     def _begin_batches(self, loader: Any, epoch_length: int) -> None:
-        args, is_first = self._trainer.args, self._epoch == self._first_epoch
-        self._loader, self._epoch_length = loader, epoch_length
+        args = self._trainer.args
+        is_first = self._epoch == self._first_epoch
+        self._loader = loader
+        self._epoch_length = epoch_length
         self._iterator, self._batches, self._skipped = None, 0, self._skipped * is_first
         if self._session.is_resuming:
             self._batches = self._saved["position"]["batches"]
@@ -310,7 +323,9 @@ class Loop:
         if self._session.is_resuming:  # other ranks have no step left in this epoch
             self._return_to_position()
         if not trainer.control.should_training_stop or self._skipped + self._batches >= self._epoch_length:
-            self._epoch, self._batches, self._skipped = self._epoch + 1, 0, 0
+            self._epoch = self._epoch + 1
+            self._batches = 0
+            self._skipped = 0
             self._position.begin_epoch()
 
     def _fetch(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
@@ -320,7 +335,8 @@ class Loop:
         self._end_step()
         batches = self._followed(iterator if self._iterator is None else self._iterator)
         result = original(batches, *args, **kwargs)
-        self._batches, self._has_fetched = self._batches + len(result[0]), True
+        self._batches = self._batches + len(result[0])
+        self._has_fetched = True
         for batch in result[0]:
             self._session.batch_fetched(batch)
         return result
@@ -359,7 +375,8 @@ class Loop:
 
     def _keep_share_of_training(self, factor: float) -> None:
         """The number of steps follows from the epochs, so it has changed, and the schedule with it."""
-        state, scheduler = self._trainer.state, self._roots()["scheduler"]
+        state = self._trainer.state
+        scheduler = self._roots()["scheduler"]
         state.global_step = self._trainer._globalstep_last_logged = int(state.global_step * factor)
         if hasattr(scheduler, "lr_lambdas"):
             scheduler.last_epoch = state.global_step

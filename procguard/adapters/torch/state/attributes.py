@@ -117,10 +117,12 @@ class Attributes:
         is_cautious: bool = False,
         is_loader: bool = False,
     ) -> None:
-        self._roots, self._is_cautious = roots, is_cautious
+        self._roots = roots
+        self._is_cautious = is_cautious
         self._bare_datasets = {id(each) for each in map(roots().get, data) if _holds_samples(each)}
         """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
-        self.failure, self._working = "", set[str | None]()
+        self.failure = ""
+        self._working = set[str | None]()
         self.graph = ObjectGraph(
             roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
         )
@@ -183,7 +185,8 @@ class Attributes:
         paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
         encoder = ObjectEncoder(self.graph)
         for watch, _, members in self._members(self._watches[path] for path in paths):
-            changed, scalars = watch.changed, watch.scalars
+            changed = watch.changed
+            scalars = watch.scalars
             changed.update(watch.initial.keys() - members.keys())
             for key, value in members.items():
                 if value is scalars.get(key, _MISSING) or key in changed or watch.node.ignores(value):
@@ -219,7 +222,8 @@ class Attributes:
     def _record(
         self, selector: Selector, watches: Iterable[_Watch], *, copies: bool, declared: bool
     ) -> AttributesRecord:
-        record, encoder = empty_record(), ObjectEncoder(self.graph, copies=copies)
+        record = empty_record()
+        encoder = ObjectEncoder(self.graph, copies=copies)
         new_homes: dict[int, Place] = {}
         for watch, owner, members in self._members(watches):
             path = watch.node.path
@@ -361,9 +365,11 @@ class Attributes:
         return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
 
     def _load_members(self, record: AttributesRecord) -> ObjectDecoder:
-        decoder, aliases = ObjectDecoder(self.graph, is_cautious=self._is_cautious), []
+        decoder = ObjectDecoder(self.graph, is_cautious=self._is_cautious)
+        aliases = []
         for path, members in record["members"].items():
-            owner, reported = self._owner_at(path), len(decoder.lost)
+            owner = self._owner_at(path)
+            reported = len(decoder.lost)
             aliases += [(path, key, each) for key, each in members.items() if tag_of(each) == "alias"]
             saved = {key: each for key, each in members.items() if tag_of(each) != "alias"}
             if path == ROOTS or isinstance(owner, objects.CONTAINERS):

@@ -19,7 +19,8 @@ class BufferShapes:
     def __init__(
         self, model: nn.Module, saved_name: Callable[[str], str], buffers: Mapping[str, torch.Tensor]
     ) -> None:
-        self._model, self._saved_name = model, saved_name
+        self._model = model
+        self._saved_name = saved_name
         self._initial = _shapes(buffers)
 
     def changed(self, saved_keys: Mapping[str, Any], buffers: Mapping[str, torch.Tensor]) -> list[str]:
@@ -37,7 +38,8 @@ class BufferShapes:
             key = name.rpartition(".")[2]
             if (module := modules.get(name.removesuffix(key))) is None:
                 continue
-            node, live = saved.get(name), getattr(module, key, None)
+            node = saved.get(name)
+            live = getattr(module, key, None)
             if not isinstance(node, TensorNode):
                 if isinstance(live, torch.Tensor):
                     setattr(module, key, None)

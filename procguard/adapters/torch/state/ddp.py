@@ -111,7 +111,8 @@ class _Wrapper:
         )
 
     def load(self, saved: WrapperRecord) -> None:
-        ddp, parameters = self.ddp, list(self.ddp.parameters())
+        ddp = self.ddp
+        parameters = list(self.ddp.parameters())
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
         counts = [int(each) for each in saved["arrivals"].split()]
         indices = [int(index) for index in saved["order"].split()]

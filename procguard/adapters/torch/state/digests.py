@@ -111,7 +111,8 @@ def _host_sums(tensor: torch.Tensor) -> bytes:
     end = len(memory) - len(memory) % ROW_BYTES
     if not end:
         return bytes(memory)
-    words, sums = memory[:end].view("<i8").reshape(-1, len(_OF_WORDS)), []
+    words = memory[:end].view("<i8").reshape(-1, len(_OF_WORDS))
+    sums = []
     halves = np.empty_like(words[:BLOCK_ROWS])
     for start in range(0, len(words), BLOCK_ROWS):
         block = words[start : start + BLOCK_ROWS]

@@ -150,7 +150,8 @@ class DeepSpeedState:
 
     def __init__(self, engine: Any) -> None:
         _reject_untested_features(engine)
-        self._engine, stage = engine, int(engine.zero_optimization_stage())
+        self._engine = engine
+        stage = int(engine.zero_optimization_stage())
         self._kind = f"DeepSpeed ZeRO {stage} in {next(engine.module.parameters()).dtype}"
         self.replicated: tuple[nn.Module, tuple[int, ...]] | None = None
         if stage < 3:

@@ -24,7 +24,8 @@ from torch.utils.data import Sampler
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.values import SCALARS
 
-ITEMS_MAX, DATA_ITEMS_MAX = 10_000, 256
+ITEMS_MAX = 10_000
+DATA_ITEMS_MAX = 256
 """The objects in a larger container are data, not parts of their owner. Datasets have the second limit."""
 OBJECTS_MAX = 200_000
 NESTING_MAX = 12
@@ -129,11 +130,13 @@ class ObjectGraph:
     def _name(self, path: str, value: Any) -> str:
         while path in self._getters:  # keys can contain dots
             path += "'"
-        self._paths[id(value)], self._getters[path] = path, getter_of(value)
+        self._paths[id(value)] = path
+        self._getters[path] = getter_of(value)
         return path
 
     def _watch(self, path: str, value: Any, *, is_data: bool, library_depth: int) -> None:
-        path, is_module = self._name(path, value), isinstance(value, nn.Module)
+        path = self._name(path, value)
+        is_module = isinstance(value, nn.Module)
         is_data = (is_data or objects.is_dataset(value)) and not isinstance(value, Sampler)
         with_tensors = is_module and not is_data and id(value) not in self._saved
         is_library_data = is_data and objects.library_of(type(value)) not in _OWN_OR_STANDARD

@@ -101,11 +101,13 @@ class JobState:
         declared: Mapping[str, Any] | None = None,
         parts: Mapping[str, Part] | None = None,
     ) -> None:
-        self.optimizers, self.engine = optimizers, engine_state(model, optimizers)
+        self.optimizers = optimizers
+        self.engine = engine_state(model, optimizers)
         self.objects = dict(declared or {})
         self._declared = {name: self._declare(name, model) for name in self.objects}
         self._module = module = nn.Module() if model is None else model
-        named, others = optimizers, OtherOptimizers(module, {})
+        named = optimizers
+        others = OtherOptimizers(module, {})
         if self.engine is not None:
             self._declared[ENGINE_KEY] = declared_by(self.engine)
         elif model is not None:
@@ -342,7 +344,8 @@ def _model_state(
         combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
         return ModelState(model, combined, _ddp_group_ranks(model, rank), is_whole_state=not has_shards)
     if isinstance(engine, DeepSpeedState) and engine.replicated:
-        (module, holders), engine.saves_weights = engine.replicated, False
+        (module, holders) = engine.replicated
+        engine.saves_weights = False
         return ModelState(module, OptimizerList([]), holders, is_whole_state=False)
     return ModelState(nn.Module(), OptimizerList([]), (rank,), is_whole_state=False)
 

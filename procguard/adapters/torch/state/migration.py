@@ -134,7 +134,8 @@ def _container(kind: str, items: list[Any], detail: Any) -> Any:
 
 
 def _position(old: dict[str, Any]) -> PositionRecord:
-    own, others = old["own"], old["others"]
+    own = old["own"]
+    others = old["others"]
     return PositionRecord(
         batches=old["batches"],
         rng=old["start"],

@@ -77,8 +77,11 @@ class ModelState:
         is_whole_state: bool = True,
     ) -> None:
         self._is_whole_state = is_whole_state
-        self.model, self.optimizer, self.replicated_ranks = model, optimizer, replicated_ranks
-        self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
+        self.model = model
+        self.optimizer = optimizer
+        self.replicated_ranks = replicated_ranks
+        self._weights = weights
+        self.shares_optimizer_state = is_stock(optimizer)
         self._canonical_fqn = ParameterNames(model).of
         self._initial_groups = self._group_counts()
         self.parameters: dict[str, torch.Tensor] = {}
@@ -92,7 +95,8 @@ class ModelState:
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
         weights = self._read_weights()
-        state, names = self.optimizer.state_dict(), self._param_group_fqns()
+        state = self.optimizer.state_dict()
+        names = self._param_group_fqns()
         by_index = {
             index: name
             for group, own in zip(state["param_groups"], names, strict=True)
@@ -188,7 +192,8 @@ class ModelState:
 
         ``saved`` has ``TensorNode`` placeholders instead of tensors.
         """
-        ours, theirs = current["model"], saved["model"]
+        ours = current["model"]
+        theirs = saved["model"]
         if name := min(ours.keys() ^ theirs.keys(), default=None):
             return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
         if current["optimizer_class"] != saved["optimizer_class"]:
@@ -203,7 +208,8 @@ class ModelState:
 
     def describe_restructuring(self) -> str:
         """Return why the model with which training began could not load the last ``read``, or nothing."""
-        before, now = self._initial_shapes, _shapes(self.parameters)
+        before = self._initial_shapes
+        now = _shapes(self.parameters)
         changed = before.keys() ^ now.keys() or [key for key in now if before[key] not in (None, now[key])]
         if not changed:
             return ""
@@ -239,7 +245,8 @@ class ModelState:
         """
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
-        counts, own_counts = state[GROUP_COUNTS_KEY] or [len(theirs)], self._group_counts()
+        counts = state[GROUP_COUNTS_KEY] or [len(theirs)]
+        own_counts = self._group_counts()
         if len(counts) == len(own_counts):
             missing = _later_groups(theirs, counts, own_counts)
             for optimizer, later in zip(optimizers_in(self.optimizer), missing, strict=True):

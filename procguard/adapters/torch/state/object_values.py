@@ -62,7 +62,8 @@ class ObjectEncoder(Encoder):
     unconverted = SCALARS
 
     def __init__(self, graph: ObjectGraph, *, copies: bool = False) -> None:
-        self._graph, self._copies = graph, copies
+        self._graph = graph
+        self._copies = copies
         self._weights: dict[object, str] = {}
         self._numbers: dict[int, tuple[int, Any]] = {}
         """Each object that was encoded, with the number by which later occurrences refer to it."""
@@ -169,7 +170,8 @@ class ObjectDecoder(Decoder):
         super().__init__()
         self._is_cautious = is_cautious
         self.lost: list[str] = []
-        self._graph, self._path = graph, list[str]()
+        self._graph = graph
+        self._path = list[str]()
         self._objects: dict[int, Any] = {}
         self._in_place = self._is_declared = False
 
@@ -179,7 +181,9 @@ class ObjectDecoder(Decoder):
         With ``in_place``, a container or tensor in ``live`` is overwritten, since others may refer to it.
         """
         outer = self._path, self._in_place, self._is_declared
-        self._path, self._in_place, self._is_declared = [path], in_place, False
+        self._path = [path]
+        self._in_place = in_place
+        self._is_declared = False
         try:
             return self.decode(saved, live)
         finally:
@@ -188,7 +192,9 @@ class ObjectDecoder(Decoder):
     def declared(self, path: str, saved: Any, live: Any) -> Any:
         """Return a state for ``load_state_dict``. It lacks only the values that cannot be restored."""
         outer = self._path, self._in_place, self._is_declared
-        self._path, self._in_place, self._is_declared = [path], False, True
+        self._path = [path]
+        self._in_place = False
+        self._is_declared = True
         try:
             return self.decode(saved, live)
         finally:
@@ -320,7 +326,8 @@ class ObjectDecoder(Decoder):
         return self._graph.classes.get(saved["class"]) or objects.loaded_class(saved["class"])
 
     def _object(self, saved: dict[str, Any], live: Any) -> Any:
-        path, kind = ".".join(self._path), self._class(saved, live)
+        path = ".".join(self._path)
+        kind = self._class(saved, live)
         items = None
         if "items" in saved:  # a read-only container gets its items when it is created
             twin: Any = live if isinstance(live, objects.CONTAINERS) else ()

@@ -227,7 +227,8 @@ def library_of(kind: type) -> str | None:
 
 @cache
 def library_of_module(module: str) -> str | None:
-    package, file = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
+    package = module.partition(".")[0]
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
     is_installed = "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
     is_library = is_installed or package in sys.stdlib_module_names or package == "procguard"
     return package if is_library and package != "__main__" else None

@@ -32,7 +32,9 @@ def is_sharded(optimizer: Any) -> bool:
 
 def divide(model: nn.Module, optimizers: list[Any]) -> tuple[list[Any], OtherOptimizers]:
     """Return the optimizers whose state can be saved by the model's parameter names, and the others."""
-    free, named, others = set(map(id, model.parameters())), [], {}
+    free = set(map(id, model.parameters()))
+    named = []
+    others = {}
     for index, optimizer in enumerate(optimizers):
         parameters = set(map(id, parameters_of(optimizer)))
         if isinstance(optimizer, torch.optim.Optimizer) and parameters <= free and not is_sharded(optimizer):
@@ -49,7 +51,8 @@ class OtherOptimizers:
     record_type = OptimizersRecord
 
     def __init__(self, model: nn.Module, optimizers: dict[int, Any]) -> None:
-        self._model, self._optimizers = model, optimizers
+        self._model = model
+        self._optimizers = optimizers
         self._initial_groups = {index: len(each.param_groups) for index, each in optimizers.items()}
 
     @property
@@ -68,7 +71,8 @@ class OtherOptimizers:
         return record
 
     def load(self, record: OptimizersRecord) -> list[str]:
-        saved, parameters = record["by_index"], dict(self._model.named_parameters())
+        saved = record["by_index"]
+        parameters = dict(self._model.named_parameters())
         for index in sorted(saved.keys() & self._optimizers.keys()):
             optimizer = self._optimizers[index]
             for names in record["added"].get(index, [])[
@@ -90,7 +94,8 @@ class LooseParameters:
     record_type = LooseParametersRecord
 
     def __init__(self, modules: list[nn.Module], optimizers: list[Any]) -> None:
-        self._modules, self._optimizers = modules, optimizers
+        self._modules = modules
+        self._optimizers = optimizers
 
     def save(self) -> LooseParametersRecord:
         if not self._optimizers:

@@ -70,7 +70,8 @@ class FrequentReader:
         memory = numpy_memory()
         # Drawing a cached normal value does not advance the bit generator.
         if not memory or memory != self._memory or self._numpy["has_gauss"]:
-            self._memory, self._numpy = memory, np.random.get_state(legacy=False)
+            self._memory = memory
+            self._numpy = np.random.get_state(legacy=False)
         return _state_with(self._numpy)
 
     def restore(self, state: dict[str, Any]) -> None:
@@ -159,7 +160,8 @@ def state_of(generator: Any) -> dict[str, Any]:
 
 def restored(saved: dict[str, Any], live: Any) -> Any:
     """Return a generator with the result of ``state_of``. That is ``live``, if it has the right kind."""
-    kind, state = saved["kind"], saved["state"]
+    kind = saved["kind"]
+    state = saved["state"]
     if kind.startswith("torch"):
         live = live if isinstance(live, torch.Generator) else torch.Generator(kind.split()[1])
         live.set_state(state.cpu())

@@ -57,7 +57,8 @@ class TensorBackup:
     def __init__(self, tensors: Sequence[torch.Tensor], *, is_rare: bool) -> None:
         self._tensors = [local(each).detach() for each in tensors if is_dense(each)]
         self._digests = digests(self._tensors)
-        size, ranks = sum(each.nbytes for each in self._tensors), int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        size = sum(each.nbytes for each in self._tensors)
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         is_affordable = size <= SMALL_BYTES or (is_rare and size * ranks <= spare_bytes(ranks))
         self._copies = [each.to("cpu", copy=True) for each in self._tensors] if is_affordable else None
 

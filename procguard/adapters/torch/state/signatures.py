@@ -26,13 +26,15 @@ from procguard.adapters.torch.state.graph import (
 from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import local
 
-SMALL_NUMEL, SAMPLED_ITEMS = 256, 64
+SMALL_NUMEL = 256
+SAMPLED_ITEMS = 64
 KEPT_NUMEL = 2048
 """Up to this size, keeping the bytes of a tensor is faster than a digest."""
 FLAT_ITEMS_MAX = 1 << 20
 """The longest container of scalars that is compared. The limits of ``graph`` apply to other containers."""
 VISITS_MAX = 100_000
-DATA_BYTES_MAX, DATA_KEYS_MAX = 16 << 20, 1024
+DATA_BYTES_MAX = 16 << 20
+DATA_KEYS_MAX = 1024
 """A larger array or dictionary in a dataset holds its samples or a cache."""
 
 
@@ -82,8 +84,10 @@ def tensor_signature(tensor: torch.Tensor) -> Any:
 
 class _Signer:
     def __init__(self, graph: ObjectGraph, is_data: bool) -> None:
-        self._graph, self._is_data = graph, is_data
-        self._visits_left, self._bytes_left = VISITS_MAX, DATA_BYTES_MAX if is_data else math.inf
+        self._graph = graph
+        self._is_data = is_data
+        self._visits_left = VISITS_MAX
+        self._bytes_left = DATA_BYTES_MAX if is_data else math.inf
 
     def sign(self, value: Any, nesting: int) -> Any:
         kind = type(value)

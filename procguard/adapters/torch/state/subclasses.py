@@ -18,7 +18,8 @@ from procguard.adapters.torch.state.values import TYPE_KEY, Decoder, Encoder, ta
 from procguard.arrays.dtensors import distributed_like, is_dtensor, local
 from procguard.errors import UsageError
 
-TAG, INNER_KEY = "tensor subclass", "tensors"
+TAG = "tensor subclass"
+INNER_KEY = "tensors"
 _LIVE = "live value"
 """Replaces a value of the context that cannot be stored, such as a function."""
 
@@ -49,7 +50,8 @@ def plain_tensors(tensor: Any) -> Iterator[torch.Tensor]:
 
 def flatten(tensor: Any) -> dict[str, Any]:
     """Return the record of a wrapper. It shares the memory of the inner tensors."""
-    shard, encoder = local(tensor), _ContextEncoder()
+    shard = local(tensor)
+    encoder = _ContextEncoder()
     return {
         TYPE_KEY: TAG,
         "class": _name_of(type(shard)),
@@ -73,14 +75,16 @@ def unflatten(record: dict[str, Any], live: Any, parameter: Any) -> Any:
             f"it holds shards of a {record['class']}, which cannot be divided among the ranks in another way"
         )
     kind, context = class_and_context(record, live)
-    shape, stride = torch.Size(record["shape"]), tuple(record["stride"])
+    shape = torch.Size(record["shape"])
+    stride = tuple(record["stride"])
     shard = kind.__tensor_unflatten__(record[INNER_KEY], context, shape, stride)
     return shard if record["place"] is None else distributed_like(like, shard)
 
 
 def class_and_context(record: dict[str, Any], live: Any) -> tuple[Any, Any]:
     """Return what ``unflatten`` needs besides the inner tensors, or raise ``UsageError``."""
-    name, live_context = record["class"], None
+    name = record["class"]
+    live_context = None
     if is_wrapper(live) and _name_of(kind := type(local(live))) == name:
         live_context = local(live).__tensor_flatten__()[1]
     elif (kind := _loaded_subclass(name)) is None:

@@ -20,7 +20,8 @@ class Trainable:
     record_type = TrainableRecord
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._names = model, ParameterNames(model)
+        self._model = model
+        self._names = ParameterNames(model)
         self._parameters = list(model.parameters())
         self._initial = [each.requires_grad for each in self._parameters]
         self._changed: set[int] = set()

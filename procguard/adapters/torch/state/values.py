@@ -31,7 +31,8 @@ from procguard.system.logs import once_per_console
 
 TYPE_KEY = "__procguard_type__"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-MAPPINGS, SEQUENCES = (dict, OrderedDict, Counter), (list, tuple)
+MAPPINGS = (dict, OrderedDict, Counter)
+SEQUENCES = (list, tuple)
 FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set, deque, Counter)}
 _ATTRIBUTES_KEY = "__procguard_attributes__"
 _COLLECTIONS: dict[str, Any] = {"set": set, "frozenset": frozenset, "Size": torch.Size}
@@ -208,7 +209,8 @@ class Decoder:
     def _classes(self) -> dict[str, Any]:
         """The dataclasses, named tuples and enums in the live state, and in the annotations of its fields."""
         found: dict[str, Any] = {}
-        pending, seen = [self._live_state], dict[int, Any]()
+        pending = [self._live_state]
+        seen = dict[int, Any]()
         while pending:
             if type(value := pending.pop()) in Encoder.unconverted or id(value) in seen:
                 continue

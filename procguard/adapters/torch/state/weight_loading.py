@@ -56,7 +56,8 @@ def _accepts_strict(model: nn.Module) -> bool:
 def _load_quantization_states(model: nn.Module, keys: list[str], saved: dict[str, Any]) -> None:
     """A 4-bit weight of bitsandbytes saves some of its scales as text, which only its own class can parse."""
     for name, weight in model.state_dict(keep_vars=True).items():
-        state, prefix = getattr(weight, "quant_state", None), f"{name}."
+        state = getattr(weight, "quant_state", None)
+        prefix = f"{name}."
         if state is not None and hasattr(state, "from_dict") and any(key.startswith(prefix) for key in keys):
             entries = {key: each for key, each in saved.items() if key.startswith(prefix)}
             vars(state).update(vars(state.from_dict(entries, device=weight.device)))  # the layer shares it

@@ -26,8 +26,11 @@ class DirectoryClaim:
     def __init__(
         self, directory: CheckpointDirectory, ranks: RankGroup, job: Job, replica: str, status: DiskStatus
     ) -> None:
-        self._directory, self._ranks, self._status = directory, ranks, status
-        self._job, self._replica = job, replica
+        self._directory = directory
+        self._ranks = ranks
+        self._status = status
+        self._job = job
+        self._replica = replica
 
     def check(self) -> None:
         """Raise ``UsageError`` if the directory is unusable, or if another running job uses it.

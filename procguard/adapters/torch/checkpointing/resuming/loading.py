@@ -41,7 +41,8 @@ class StateLoader:
             UsageError: another model or setup saved the state.
         """
         self.model.materialize(reader.skeleton["model"], reader.skeleton.get(RESHAPED_KEY, ()))
-        current, part = self.model.read(), reader.part
+        current = self.model.read()
+        part = reader.part
         if part.ranks != self.ranks.size and not part.is_symmetric:
             raise self.mismatch_error(
                 f"it was saved by {part.ranks} ranks, and this job has {self.ranks.size}; pipeline stages, "
@@ -59,7 +60,8 @@ class StateLoader:
 
     def load(self, apply: Callable[[Resumed], None], resumed: Resumed) -> None:
         """Warn about state that this rank cannot restore exactly, and then call ``apply``."""
-        reader, rank = resumed.reader, self.ranks.rank
+        reader = resumed.reader
+        rank = self.ranks.rank
         is_same_rank = resumed.state["rng"] is not None
         self.settings.load(reader.skeleton.get(SETTINGS_KEY), is_same_rank=is_same_rank, logs=rank == 0)
         if not is_same_rank and self.is_only_replica and rank < reader.part.ranks:

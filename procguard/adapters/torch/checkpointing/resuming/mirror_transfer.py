@@ -77,10 +77,12 @@ class _Receiver:
     _slot: Slot
 
     def __init__(self, ranks: RankGroup, memory: SnapshotMemory) -> None:
-        self._ranks, self._memory = ranks, memory
+        self._ranks = ranks
+        self._memory = memory
         self._index: Index | None = None
         self._missing: list[Chunk] = []
-        self._end, self._problem = DATA_START, ""
+        self._end = DATA_START
+        self._problem = ""
 
     @property
     def sources(self) -> tuple[int, ...] | None:
@@ -106,7 +108,8 @@ class _Receiver:
 
     def _begin(self, mirror: Index) -> None:
         self._index = replace(mirror, part=mirror.original_part, original_chunks=())
-        chunks, neighbors = self._index.part.chunks, self._memory.neighbors
+        chunks = self._index.part.chunks
+        neighbors = self._memory.neighbors
         self._end = max((each.start + each.length for each in chunks), default=DATA_START)
         empty = [each.slot for each in self._memory.buffers if each.slot.read_sealed() is None]
         if mirror.neighbors != neighbors or not empty:

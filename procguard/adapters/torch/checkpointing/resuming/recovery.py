@@ -54,7 +54,8 @@ class SnapshotRecovery:
         snapshots: list[Snapshot],
         mirrors: list[Snapshot],
     ) -> None:
-        self._directory, self._ranks = directory, ranks
+        self._directory = directory
+        self._ranks = ranks
         self._own = {each.name: each for each in snapshots}
         self._mirrors = {each.name: each for each in mirrors}
         self.restored: str | None = None
@@ -99,7 +100,8 @@ class SnapshotRecovery:
         )
 
     def _restore(self, holdings: list[_Holding], memory: SnapshotMemory) -> bool:
-        (name, step, size), nodes = holdings[0][:3], memory.nodes
+        (name, step, size) = holdings[0][:3]
+        nodes = memory.nodes
         survivors = {rank: each.writer for each in holdings for rank in each.own}
         holders = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
         if not size == len(holders) == len(nodes) or _is_suspect(holdings):
@@ -113,13 +115,15 @@ class SnapshotRecovery:
         return transfer_mirrors(self._ranks, memory, holders.keys() - survivors.keys(), holders, held)
 
     def _publish(self, holdings: list[_Holding], *, may_reseed: bool) -> bool:
-        directory, (name, step, size) = self._directory, holdings[0][:3]
+        directory = self._directory
+        (name, step, size) = holdings[0][:3]
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
         absent = set(range(size)).difference(*(each.own for each in holdings))
         missing = _missing(holdings)
-        own, mirror = self._own.get(name), self._mirrors.get(name)
+        own = self._own.get(name)
+        mirror = self._mirrors.get(name)
         whole = next((each.writer for each in holdings if each.is_whole and may_reseed), None)
         if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
             if whole is None:

@@ -35,7 +35,8 @@ class Copier:
     """
 
     def __init__(self, pool: BufferPool, on_failure: Callable[[], None]) -> None:
-        self._pool, self._on_failure = pool, on_failure
+        self._pool = pool
+        self._on_failure = on_failure
         self._thread = JobThread("procguard-snapshot")
         self._stable = StableTensors()
         self._in_flight: SnapshotHandle | None = None
@@ -55,7 +56,8 @@ class Copier:
             mirror: send the completed snapshot to another node.
         """
         began = time.perf_counter()
-        capture, part = state.capture, state.metadata.part
+        capture = state.capture
+        part = state.metadata.part
         self._pool.clear(buffer)
         is_new = not buffer.views
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
@@ -106,7 +108,8 @@ class Copier:
         mirroring: Mirroring | None,
     ) -> None:
         """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
-        slot, began = buffer.slot, time.perf_counter()
+        slot = buffer.slot
+        began = time.perf_counter()
         copy.run()
         began_cpu = time.thread_time()
         self._stable.verify(buffer.views, expected)

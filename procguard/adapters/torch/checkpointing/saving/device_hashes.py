@@ -14,7 +14,10 @@ from collections.abc import Sequence
 
 import torch
 
-ROW_WORDS, KEY_BITS, COLUMNS, ROUNDS = 1 << 13, 26, 5, 2
+ROW_WORDS = 1 << 13
+KEY_BITS = 26
+COLUMNS = 5
+ROUNDS = 2
 BLOCK_ROWS = 1024
 """A block takes 64 MiB of temporary memory as float64."""
 

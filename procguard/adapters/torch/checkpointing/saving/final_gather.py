@@ -24,7 +24,8 @@ def gather_if_all_arrive(store: dist.Store, rank: int, size: int, name: str, val
 
     ``name`` must be unique to this exchange.
     """
-    outcome, deadline = f"{name}/outcome", time.monotonic() + TIMEOUT_S
+    outcome = f"{name}/outcome"
+    deadline = time.monotonic() + TIMEOUT_S
     try:
         store.set(f"{name}/{rank}", json.dumps(value))
         proposal = None

@@ -43,7 +43,9 @@ class Planner:
     """
 
     def __init__(self, rank: int, nodes: Sequence[str]) -> None:
-        self._rank, self._nodes, self._num_nodes = rank, nodes, len(set(nodes))
+        self._rank = rank
+        self._nodes = nodes
+        self._num_nodes = len(set(nodes))
         self.fixed: list[ShardSpec] = []
         self._shards: list[ShardSpec] = []
         self._of_fixed = self._whole = _EMPTY
@@ -62,7 +64,9 @@ class Planner:
         return self._whole
 
     def _extend(self, layout: Layout, shards: list[ShardSpec]) -> Layout:
-        chunks, end, sources = {each.key: each for each in layout.chunks}, layout.end, set(layout.sources)
+        chunks = {each.key: each for each in layout.chunks}
+        end = layout.end
+        sources = set(layout.sources)
         loads: dict[tuple[int, ...], _Loads] = {}
         node = self._nodes[self._rank]
         for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
@@ -109,5 +113,6 @@ class _Loads:
             heapq.heapreplace(heap, (held + length, chosen[size]))
         written, writing_node = self._written[0]
         heapq.heapreplace(self._written, (written + length, writing_node))
-        own, writing = self.ranks[node], self.ranks[writing_node]
+        own = self.ranks[node]
+        writing = self.ranks[writing_node]
         return own[chosen[len(own)]], writing[chosen[len(writing)]]

@@ -102,8 +102,12 @@ class LiveState:
         may_diverge: bool,
         shares_errors: bool,
     ) -> None:
-        self._model, self._read_extra, self._settings = model, read_extra, settings
-        self._ranks, self._memory, self._labels = ranks, memory, labels
+        self._model = model
+        self._read_extra = read_extra
+        self._settings = settings
+        self._ranks = ranks
+        self._memory = memory
+        self._labels = labels
         self.is_on_every_node = False
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
         """False for pipeline stages and engines' own shards. Resuming then needs the same world size."""
@@ -112,7 +116,8 @@ class LiveState:
         self._shares_errors = shares_errors
         self._store = internals.default_store() if is_compared or (shares_errors and ranks.size > 1) else None
         self._capturer = self._new_capturer()
-        self._planner, self._frozen = Planner(ranks.rank, memory.nodes), FrozenParameters()
+        self._planner = Planner(ranks.rank, memory.nodes)
+        self._frozen = FrozenParameters()
         self._examined_shards: list[ShardSpec] | None = None
 
     def capture(self, step: int, serial: int) -> CapturedState:
@@ -124,7 +129,8 @@ class LiveState:
         """Like ``capture``, but if the ranks cannot compare their tensors, the last comparison applies."""
         if self._store is None or not waits_for_ranks:
             return self._capture(step, serial, lambda _: None)
-        ranks, name = self._ranks, f"procguard/final/{self._memory.session}-{serial}"
+        ranks = self._ranks
+        name = f"procguard/final/{self._memory.session}-{serial}"
         return self._capture(
             step, serial, partial(gather_if_all_arrive, self._store, ranks.rank, ranks.size, name)
         )
@@ -158,7 +164,8 @@ class LiveState:
 
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
-        replication, began = self._replication, time.perf_counter()
+        replication = self._replication
+        began = time.perf_counter()
         try:
             state = self._model.read() | self._read_extra() | {"rng": generator_state()}
             state[SETTINGS_KEY] = self._settings.encode()
@@ -200,7 +207,9 @@ class LiveState:
         content_ids: dict[str, str],
     ) -> tuple[Index, int]:
         """Return the snapshot's metadata, and the offset at which its tensors end."""
-        ranks, memory, labels = self._ranks, self._memory, self._labels
+        ranks = self._ranks
+        memory = self._memory
+        labels = self._labels
         chunks, end, sources = self._planner.lay_out(capture.shards)
         if self._planner.fixed is not self._examined_shards:
             self._examined_shards = self._planner.fixed

@@ -57,7 +57,10 @@ class BufferPool:
     def __init__(
         self, memory: SnapshotMemory, ranks: RankGroup, options: CheckpointOptions, overhead: float
     ) -> None:
-        self._memory, self._ranks, self._options, self._overhead = memory, ranks, options, overhead
+        self._memory = memory
+        self._ranks = ranks
+        self._options = options
+        self._overhead = overhead
         self.buffers = memory.buffers
         self.schedule = Schedule([], 0, options.checkpoint_every, time.monotonic())
         self.mirroring: Mirroring | None = None

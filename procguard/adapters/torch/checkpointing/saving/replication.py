@@ -83,7 +83,8 @@ class Replication:
 
         Returns whether ``holders_of`` has changed, and the value for ``Part.unverified``.
         """
-        ranks, groups = self._model.replicated_ranks, self._groups_of(capture)
+        ranks = self._model.replicated_ranks
+        groups = self._groups_of(capture)
         if found is None:
             shared = [key for key, path in capture.paths.items() if path in self._shared]
             return False, (ranks[0], self._digest_of(shared, capture, content_ids)) if shared else None
@@ -96,7 +97,8 @@ class Replication:
     def _groups_of(self, capture: Capture) -> dict[str, list[str]]:
         """Return the keys of the tensors in each group that may still be equal."""
         if capture.paths is not self._grouped_paths and len(self._model.replicated_ranks) > 1:
-            self._grouped_paths, self._groups = capture.paths, {}
+            self._grouped_paths = capture.paths
+            self._groups = {}
             for key in capture.paths:
                 if (name := _group_of(key, capture)) is not None:
                     self._groups.setdefault(name, []).append(key)
@@ -110,7 +112,8 @@ class Replication:
         frozen = {each.key for each in capture.shards if each.is_frozen}
         keys = sorted(keys)
         ties = {key: capture.aliases[key] for key in keys if key in capture.aliases}
-        total, others = blake2b(json.dumps([keys, ties]).encode(), digest_size=DIGEST_BYTES), []
+        total = blake2b(json.dumps([keys, ties]).encode(), digest_size=DIGEST_BYTES)
+        others = []
         for key in dict.fromkeys(ties.get(key, key) for key in keys):
             data = capture.data[key]
             if key not in frozen or data.nbytes < WATCHED_BYTES_MIN:

@@ -56,7 +56,8 @@ class FinalCheckpoint:
 
     def _prepare(self, step: int | None, *, wait_for_ranks: bool) -> tuple[int, Content] | None:
         """Return the step and the content to write, if there are any. Takes a snapshot if it can."""
-        has_trained, newest = self.voter.serial > 0, self.pool.newest
+        has_trained = self.voter.serial > 0
+        newest = self.pool.newest
         if step is None or not has_trained or self.pool.newest_at(step) is not None:
             return None if newest is None else (newest.step, newest.read)
         captured = self.state.capture_final(step, self.voter.serial, waits_for_ranks=wait_for_ranks)

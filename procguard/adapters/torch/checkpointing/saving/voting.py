@@ -10,7 +10,8 @@ from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots.schedule import Plan, Vote
 
-COMPARE_FIRST, COMPARE_EVERY = 8, 101
+COMPARE_FIRST = 8
+COMPARE_EVERY = 101
 """The steps that compare replicated tensors even without a snapshot, for the sake of an exit handler.
 
 A prime does not coincide with a script's periodic averaging.
@@ -27,7 +28,10 @@ class Voter:
     def __init__(
         self, ranks: RankGroup, pool: BufferPool, writes: DiskWrites, keep_every: int | None
     ) -> None:
-        self._ranks, self._pool, self._writes, self._keep_every = ranks, pool, writes, keep_every
+        self._ranks = ranks
+        self._pool = pool
+        self._writes = writes
+        self._keep_every = keep_every
         self.serial = 0
         self._num_votes = 0
         self._await_votes: Callable[[], list[bool]] | None = None
@@ -51,7 +55,8 @@ class Voter:
 
     def vote_committed(self, step: int, *, is_writer: bool, wants_stop: bool) -> None:
         """Vote after a successful step. The copy of the previous snapshot must have ended."""
-        schedule, mirroring = self._pool.schedule, self._pool.mirroring
+        schedule = self._pool.schedule
+        mirroring = self._pool.mirroring
         if self._keep_every and step % self._keep_every == 0:
             schedule.request_checkpoint()
         timing = schedule.vote(step, time.monotonic(), is_writer=is_writer)

@@ -18,7 +18,8 @@ from procguard.adapters.torch.checkpointing.settings import RANDOM_SEEDS_FROM
 from procguard.adapters.torch.state.data.tracker import sample_checksum
 from procguard.adapters.torch.state.values import SCALARS
 
-TENSORS_MAX, SAMPLES_MAX = 64, 8
+TENSORS_MAX = 64
+SAMPLES_MAX = 8
 RANDOM_SHARE_MAX = 0.25
 """This share of a pretrained model's matrices, such as a new head, may be initialized without a seed."""
 

@@ -62,7 +62,8 @@ class Schedules:
         return SchedulesRecord(length=self._length, schedules=[each.save() for each in self._schedules])
 
     def load(self, record: SchedulesRecord) -> list[str]:
-        saved, lost = record["schedules"], []
+        saved = record["schedules"]
+        lost = []
         self._has_record = [each["kind"] for each in saved] == [each.kind for each in self._schedules]
         for schedule, own in zip(self._schedules, saved, strict=True) if self._has_record else ():
             lost += schedule.load(own, has_same_length=record["length"] == self._length)
@@ -78,7 +79,8 @@ class Schedules:
 
 class _Schedule:
     def __init__(self, scheduler: Any) -> None:
-        self.scheduler, self.kind = scheduler, type(scheduler).__name__
+        self.scheduler = scheduler
+        self.kind = type(scheduler).__name__
         self.is_stock = bool(stock_functions(scheduler))
         self._names = [*scheduler_arguments(scheduler), "base_lrs"]
         self._script_rates = list(getattr(scheduler, "base_lrs", ()))
@@ -95,7 +97,8 @@ class _Schedule:
         )
 
     def load(self, record: ScheduleRecord, *, has_same_length: bool) -> list[str]:
-        values, functions = vars(self.scheduler), record["functions"]
+        values = vars(self.scheduler)
+        functions = record["functions"]
         for name, saved in record["arguments"].items():
             if name in values and is_plain(values[name]) and (has_same_length or name == "base_lrs"):
                 values[name] = decoded(saved, values[name])

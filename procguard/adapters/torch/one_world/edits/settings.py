@@ -22,7 +22,8 @@ from procguard.snapshots.trainings.identity import Identity
 from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
 
-BASE_MODEL, RANKS = "the base model", "the number of ranks"
+BASE_MODEL = "the base model"
+RANKS = "the number of ranks"
 OPTIMIZERS = "the optimizer's class"
 LENGTHS = ("max_epochs", "max_steps", "num_train_epochs")
 

@@ -48,7 +48,8 @@ class NanRules:
         self, step: int, earlier: Incident | None, *, starts_with_nan: bool = False, retries: bool = False
     ) -> None:
         self._retries = retries
-        self._finite_step, self._earlier = step, earlier
+        self._finite_step = step
+        self._earlier = earlier
         self.accepted: Continue | None = None
         self.pending: Incident | None = None
         if starts_with_nan and earlier is not None and earlier.step <= step:
@@ -59,7 +60,8 @@ class NanRules:
         return self._earlier is not None and self._earlier.finite_step < step <= self._earlier.step
 
     def found_finite(self, step: int) -> None:
-        self._finite_step, self.accepted = step, None
+        self._finite_step = step
+        self.accepted = None
         self.pending = None
 
     def awaits_repair(self, incident: Incident, step: int, *, is_last: bool) -> bool:

@@ -17,7 +17,8 @@ from procguard.adapters.torch.state.signatures import is_dense
 from procguard.arrays.complex_views import as_real
 from procguard.arrays.dtensors import local
 
-SAMPLED_TENSORS, SAMPLED_ELEMENTS = 4, 64
+SAMPLED_TENSORS = 4
+SAMPLED_ELEMENTS = 64
 
 
 class Finding(NamedTuple):
@@ -58,7 +59,8 @@ class WeightScan:
         tensors = [_values(each) for each in self._sampled if is_dense(each)]
         if not tensors or any(each.device != tensors[0].device for each in tensors):
             return
-        has_nan, event = torch.cat([_first_row(each) for each in tensors]).isnan().any(), None
+        has_nan = torch.cat([_first_row(each) for each in tensors]).isnan().any()
+        event = None
         if has_nan.is_cuda:
             stream = torch.cuda.current_stream(has_nan.device)
             has_nan = has_nan.to("cpu", non_blocking=True)

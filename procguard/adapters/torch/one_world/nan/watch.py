@@ -30,7 +30,8 @@ class NanWatch:
     """The constructor is a collective call, once the state of ``step`` is loaded."""
 
     def __init__(self, snapshots: Snapshotter, ranks: RankGroup, state: JobState, step: int) -> None:
-        self._snapshots, self._state = snapshots, state
+        self._snapshots = snapshots
+        self._state = state
         self._topic = f"NaN {snapshots.directory.path.name}"
         self._has_saved_state = step > 0
         self._scan = WeightScan(self._trained_parameters)
@@ -134,7 +135,8 @@ class NanWatch:
         self._snapshots.console.update(self._topic, self._warning())
 
     def _warning(self) -> str:
-        accepted, directory = self.rules.accepted, self._snapshots.directory
+        accepted = self.rules.accepted
+        directory = self._snapshots.directory
         assert accepted is not None
         try:
             steps = [each for each in directory.steps() if each < accepted.incident.step]

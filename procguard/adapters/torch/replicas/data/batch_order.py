@@ -52,7 +52,8 @@ class BatchOrder(NamedTuple):
         self, place: BatchPosition, epoch_slice: Callable[[int, int, int], list[int]] | None = None
     ) -> list[int]:
         """Return a batch's dataset indices. ``epoch_slice(epoch, start, stop)`` replaces the order."""
-        start, found = self.batch_index(place) * self.batch_size, list[int]()
+        start = self.batch_index(place) * self.batch_size
+        found = list[int]()
         while len(found) < self.batch_size:
             epoch, first = divmod(start + len(found), self.dataset_size)
             missing = self.batch_size - len(found)

@@ -179,12 +179,15 @@ class BatchSchedule:
             )
         bad = self._bad_batches()
         first = self._batches_committed_before_step = manager.batches_committed()
-        self._assigned_step, self._num_fetched = manager.steps_begun(), 0
+        self._assigned_step = manager.steps_begun()
+        self._num_fetched = 0
         participants = max(1, manager.num_participants())
         if self.global_batch is None:
-            division, start = GlobalBatch(participants), first
+            division = GlobalBatch(participants)
+            start = first
         else:
-            division, start = self.global_batch, self._shares_committed()
+            division = self.global_batch
+            start = self._shares_committed()
         self.step_shares = range(start, start + division.shares)
 
         def shares_of(batch_number: int) -> Sequence[int]:

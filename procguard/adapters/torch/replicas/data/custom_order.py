@@ -15,7 +15,8 @@ from procguard.adapters.torch.model.seeding import derived_seed, seeded
 from procguard.adapters.torch.replicas.data.batch_order import EPOCH_CACHE_SIZE, BatchOrder, BatchPosition
 from procguard.errors import UsageError
 
-LAZY_LENGTH_THRESHOLD, LENGTH_MAX = 1 << 28, 1 << 32
+LAZY_LENGTH_THRESHOLD = 1 << 28
+LENGTH_MAX = 1 << 32
 """An epoch must fit in memory. Only a long ``RandomSampler`` with replacement is drawn lazily, in blocks."""
 LAZY_BLOCK_SIZE = 1 << 12
 
@@ -50,7 +51,9 @@ class CustomOrder:
     """
 
     def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
-        self.source, self._seed, self.yields_batches = sampler, seed, batch_size is None
+        self.source = sampler
+        self._seed = seed
+        self.yields_batches = batch_size is None
         self.name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
@@ -65,7 +68,9 @@ class CustomOrder:
         has_replacement = type(sampler) is RandomSampler and self.source.replacement
         self._is_lazy = has_replacement and self.length > LAZY_LENGTH_THRESHOLD
         if self._is_lazy and batch_size is not None:
-            self.batch_size, self.size, self.has_equal_batches = batch_size, self.length, True
+            self.batch_size = batch_size
+            self.size = self.length
+            self.has_equal_batches = True
             self._checksum = zlib.crc32(repr(self.indices(0, 0, LAZY_BLOCK_SIZE)).encode())
             return
         if self.length > LENGTH_MAX:
@@ -92,7 +97,8 @@ class CustomOrder:
         return f"{self.name} (first epoch {self._checksum:08x})"
 
     def reseed(self, seed: int) -> None:
-        self._seed, self._epochs = seed, {}
+        self._seed = seed
+        self._epochs = {}
 
     def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
         if not self.yields_batches:
@@ -117,7 +123,8 @@ class CustomOrder:
 
     def indices(self, epoch: int, first: int, end: int) -> list[int]:
         if self._is_lazy:
-            end, size = min(end, self.length), len(self.source.data_source)
+            end = min(end, self.length)
+            size = len(self.source.data_source)
             blocks = range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
             generators = (np.random.RandomState([self._seed, epoch, block]) for block in blocks)
             drawn = np.concatenate([each.randint(size, size=LAZY_BLOCK_SIZE) for each in generators])

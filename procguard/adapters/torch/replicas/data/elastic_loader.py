@@ -196,7 +196,8 @@ class ElasticLoader:
         return self._batches(start)
 
     def _index(self, position: BatchPosition) -> int:
-        sampler, order = self.sampler, self.sampler.order
+        sampler = self.sampler
+        order = self.sampler.order
         if self.is_streaming:
             return sampler.manager.current_step() * order.batches_per_step + position.part
         into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
@@ -205,7 +206,8 @@ class ElasticLoader:
         )
 
     def _batches(self, start: int | None) -> Iterator[Any]:
-        manager, position = self.sampler.manager, self._loop.position
+        manager = self.sampler.manager
+        position = self._loop.position
         by_next = internals.is_advanced_by_call()
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
@@ -240,7 +242,8 @@ class ElasticLoader:
 
     def _read(self, position: BatchPosition) -> Any:
         if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
-            self._peeked, self._peeked_at_step = {}, step
+            self._peeked = {}
+            self._peeked_at_step = step
         is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
         if position in self._peeked:
             return self._peeked[position] if is_reread else self._peeked.pop(position)

@@ -100,7 +100,8 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         """Return the dataset indices of a batch."""
         seed = self.order_seed
         if (seed, self._fallback_seed) != self._seeds and self._make_permutations is not None:
-            self._seeds, self._drawn_epoch = (seed, self._fallback_seed), -1
+            self._seeds = (seed, self._fallback_seed)
+            self._drawn_epoch = -1
             self.order = self.order._replace(seed=self._fallback_seed if seed is None else self._own_seed)
             self._permutations = None if seed is None else self._make_permutations(seed)
             if self._custom is not None:

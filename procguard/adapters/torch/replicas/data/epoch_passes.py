@@ -23,10 +23,13 @@ class EpochPasses:
         self._schedule = schedule
         self._manager: Any = schedule.manager
         self._loop = loop_of(schedule.manager)
-        self._position, self._driver = self._loop.position, self._loop.driver
+        self._position = self._loop.position
+        self._driver = self._loop.driver
 
     def epochs(self, count: int) -> Iterator[int]:
-        schedule, manager, has_warned = self._schedule, self._manager, False
+        schedule = self._schedule
+        manager = self._manager
+        has_warned = False
         if self._driver:
             self._driver.on_counted_loop()
         self._position.assume(Counting.MANAGED, schedule.epoch)
@@ -58,7 +61,9 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def run_pass(self, *, is_loop: bool, by_next: bool) -> Generator[BatchPosition, None, None]:
-        schedule, manager, position = self._schedule, self._manager, self._position
+        schedule = self._schedule
+        manager = self._manager
+        position = self._position
         schedule.end_updates()
         if not is_loop and schedule.is_serving_step() and schedule.has_all_batches:
             yield schedule.step_places[0]
@@ -68,7 +73,8 @@ class EpochPasses:
             requested, schedule.requested_epoch = schedule.requested_epoch, None
             if self._driver and self._driver.skip_pass(schedule.epoch, requested):
                 return
-        current, last_epoch = position.begin_pass(schedule.epoch, is_loop=is_loop), None
+        current = position.begin_pass(schedule.epoch, is_loop=is_loop)
+        last_epoch = None
         try:
             while schedule.is_serving_step() or self._should_continue(current):
                 place = schedule.take()
@@ -92,7 +98,8 @@ class EpochPasses:
 
     def undo_peek(self, *, is_loop: bool, current: Pass | None = None) -> None:
         """Rewind to the step's first batch if the script fetched batches only to inspect them."""
-        schedule, manager = self._schedule, self._manager
+        schedule = self._schedule
+        manager = self._manager
         can_rewind = schedule.is_serving_step() and not self._loop.is_between_optimizer_steps()
         attempt = manager.steps_begun() if can_rewind else None
         if self._position.undo_peek(
@@ -117,7 +124,8 @@ class EpochPasses:
         return Role.PARTICIPANT if self._manager.is_participating() else Role.SPARE
 
     def _apply(self, effects: Effects) -> None:
-        manager, schedule = self._manager, self._schedule
+        manager = self._manager
+        schedule = self._schedule
         for effect in effects:
             match effect:
                 case Effect.ABSTAIN | Effect.CONTRIBUTE:

@@ -25,7 +25,8 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
     generator = next((each for each in found if isinstance(each, torch.Generator)), None)
     if generator is None:
         return None
-    seed, state = generator.initial_seed(), generator.get_state()
+    seed = generator.initial_seed()
+    state = generator.get_state()
     is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
     return seed % SEED_MODULUS if is_unused else zlib.crc32(state.numpy())
 
@@ -54,7 +55,8 @@ class EpochStarts:
     """
 
     def __init__(self, schedule: BatchSchedule) -> None:
-        self._schedule, self._recorded = schedule, loop_of(schedule.manager).order_states
+        self._schedule = schedule
+        self._recorded = loop_of(schedule.manager).order_states
         self._ahead: dict[int, torch.Tensor] = {}
         """The states that are not recorded yet, because only prefetching has reached their epoch."""
 
@@ -93,14 +95,17 @@ class GeneratorOrder:
                 f"GeneratorOrder got schedule={schedule!r}, size={size!r} and seed={seed!r}; pass a seed, "
                 "and either a schedule or a size"
             )
-        self._seed, self._starts = seed, None
+        self._seed = seed
+        self._starts = None
         if isinstance(extent, (int, np.integer)):
             self._size = int(extent)
         else:
-            self._size, self._starts = extent.order.dataset_size, EpochStarts(extent)
+            self._size = extent.order.dataset_size
+            self._starts = EpochStarts(extent)
         self._seeds_workers = loader.generator is not None
         self._is_persistent = loader.persistent_workers
-        self._generator, self._next_epoch = torch.Generator().manual_seed(seed), 0
+        self._generator = torch.Generator().manual_seed(seed)
+        self._next_epoch = 0
         self._epochs: dict[int, torch.Tensor] = {}
         self._key = f"{seed}-{self._size}-{self._seeds_workers:d}-{self._is_persistent:d}"
 
@@ -121,9 +126,11 @@ class GeneratorOrder:
         """Move the generator to the latest known start of an epoch that is not after ``epoch``."""
         if epoch < self._next_epoch:
             self._generator.manual_seed(self._seed)
-            self._next_epoch, self._epochs = 0, {}
+            self._next_epoch = 0
+            self._epochs = {}
         if self._starts and (found := self._starts.find(self._key, self._next_epoch, epoch)):
-            self._next_epoch, self._epochs = found[0], {}
+            self._next_epoch = found[0]
+            self._epochs = {}
             self._generator.set_state(found[1])
 
     def _draw(self) -> torch.Tensor:

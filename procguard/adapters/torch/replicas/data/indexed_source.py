@@ -30,7 +30,8 @@ class IndexedSource:
     def __init__(self, manager: Replica, loader: DataLoader[Any], seed_batches: bool, **options: Any) -> None:
         self.sampler = _sampler_for(manager, loader, **options)
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
-        self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
+        self._has_generator = loader.generator is not None
+        self._root_seed = torch.initial_seed()
         self._iterator_key: tuple[int, int | None] = 0, None
         """The epoch, if workers restart in each, and the shuffling seed. A change recreates the iterator."""
         self._seeds_batches = seed_batches
@@ -42,7 +43,8 @@ class IndexedSource:
         self._prefetched: dict[BatchPosition, Any] = {}
 
     def read(self, wanted: BatchPosition) -> Any:
-        epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
+        epoch = self.sampler.epoch if self._restarts_workers else 0
+        step = self.sampler.manager.current_step()
         if self._iterator_key != (epoch, self.sampler.order_seed):
             self._iterator_key = epoch, self.sampler.order_seed
             self._stop()
@@ -73,7 +75,8 @@ class IndexedSource:
             self._stop()
 
     def _stop(self) -> None:
-        self._batches, self._prefetched = None, {}
+        self._batches = None
+        self._prefetched = {}
         self._ahead.clear_in_flight()
 
     def sample_ids(self, place: BatchPosition) -> list[int]:
@@ -91,7 +94,8 @@ class IndexedSource:
             )
 
     def _request(self, place: BatchPosition) -> list[int]:
-        order, indices = self.sampler.order, self.sampler.samples(place)
+        order = self.sampler.order
+        indices = self.sampler.samples(place)
         if not self._seeds_batches:
             return indices
         return [derived_seed(order.seed, 0, order.batch_index(place)), *indices]

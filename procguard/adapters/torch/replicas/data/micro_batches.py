@@ -24,7 +24,9 @@ class MicroBatches:
     def __init__(
         self, schedule: BatchSchedule, take: Callable[[], Any], peek: Callable[[], list[Any]]
     ) -> None:
-        self._schedule, self._take, self._peek = schedule, take, peek
+        self._schedule = schedule
+        self._take = take
+        self._peek = peek
         self._manager = schedule.manager
         self._step = self._manager.steps_begun()
 

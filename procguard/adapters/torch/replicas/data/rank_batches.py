@@ -33,7 +33,8 @@ class RankBatches(RankShare):
     """Yields each of this rank's batches once per rank, so that dividing them returns the rank's own."""
 
     def __init__(self, batches: Any, ranks: int) -> None:
-        self.batch_sampler, self.ranks = batches, ranks
+        self.batch_sampler = batches
+        self.ranks = ranks
 
     def __len__(self) -> int:
         return len(self.batch_sampler) * self.ranks

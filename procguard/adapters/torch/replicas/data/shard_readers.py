@@ -36,7 +36,8 @@ class ShardReaders:
     """Each open shard is read by one worker process, or by this process if ``num_workers`` is 0."""
 
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
-        self._shards, self._loader = shards, loader
+        self._shards = shards
+        self._loader = loader
         self._open: dict[Key, _OpenShard] = {}
         self._workers: dict[int, _WorkerProcess] = {}
 
@@ -57,7 +58,8 @@ class ShardReaders:
 
     def read(self, epoch: int, cursor: Cursor, count: int) -> tuple[list[tuple[int, Any]], Cursor | None]:
         """After ``seek``, return up to ``count`` indexed samples, and the new cursor or None at the end."""
-        shard, found = self._open[epoch, cursor.shard], list[tuple[int, Any]]()
+        shard = self._open[epoch, cursor.shard]
+        found = list[tuple[int, Any]]()
         while True:
             block = shard.block(cursor.block, self._loader.timeout or None)
             end = min(len(block.samples), cursor.offset + count - len(found))
@@ -79,7 +81,9 @@ class ShardReaders:
         self._workers.clear()
 
     def _open_shard(self, epoch: int, cursor: Cursor) -> _OpenShard:
-        loader, key, size = self._loader, (epoch, cursor.shard), self._shards.block_size
+        loader = self._loader
+        key = (epoch, cursor.shard)
+        size = self._shards.block_size
         if not loader.num_workers:
             stream = ShardStream(self._shards, *key, cursor.block, cursor.state)
             return _OpenShard(lambda _: stream.read(size), cursor.block, prefetch_blocks=0, worker=None)
@@ -174,7 +178,8 @@ def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], N
     torch.set_num_threads(1)
     ForkingPickler.register(torch.Tensor, _reduce_tensor)
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
-    _worker.shards, _worker.streams = shards, {}
+    _worker.shards = shards
+    _worker.streams = {}
     if worker_init_fn is not None:  # called on the first read, so that the trainer sees its exceptions
         _worker.initialize = lambda: worker_init_fn(number)
 

@@ -40,7 +40,8 @@ class Shards:
 
     def __init__(self, dataset: Any, seed: int, shuffle_buffer: int) -> None:
         self.name = type(dataset).__name__
-        self.seed, self.shuffles = seed, shuffle_buffer > 0
+        self.seed = seed
+        self.shuffles = shuffle_buffer > 0
         self.block_size = shuffle_buffer or BLOCK_SAMPLES
         self._members = list(dataset.datasets) if isinstance(dataset, ChainDataset) else [dataset]
         if any(map(internals.is_split_by_node, self._members)):
@@ -92,7 +93,9 @@ class ShardStream:
     """Reads one shard. Each block has its own seed, so that random transforms agree on every rank."""
 
     def __init__(self, shards: Shards, epoch: int, shard: int, block: int, state: bytes) -> None:
-        self._shards, self._epoch, self._block = shards, epoch, block
+        self._shards = shards
+        self._epoch = epoch
+        self._block = block
         self._index = shards.index(epoch, shard)
         self._has_ended = False
         source: Any = io.BytesIO(state)
@@ -122,7 +125,8 @@ class ShardStream:
         seed = derived_seed(self._shards.seed, self._epoch, self._index, self._block)
         with seeded(seed):
             samples = list(islice(self._iterator, size))
-        first, self._block = self._block * size, self._block + 1
+        first = self._block * size
+        self._block = self._block + 1
         order = list(range(len(samples)))
         if self._shards.shuffles:
             np.random.RandomState(seed).shuffle(order)

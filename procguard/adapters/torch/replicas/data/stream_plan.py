@@ -49,7 +49,9 @@ class StepPlan:
     def __init__(self, position: Position, shards: int, lanes: int, size: int) -> None:
         self.position = position
         self.reads: dict[int, list[int]] = {}
-        self._shards, self._lanes, self._size = shards, lanes, size
+        self._shards = shards
+        self._lanes = lanes
+        self._size = size
         self._assign(list(range(size)))
 
     def advance(self, reports: Mapping[int, Report]) -> None:
@@ -64,7 +66,8 @@ class StepPlan:
             if lanes[lane] is None and waiting:
                 lanes[lane] = waiting.pop(0)
             elif lanes[lane] is None and opened < self._shards:
-                lanes[lane], opened = Cursor(opened), opened + 1
+                lanes[lane] = Cursor(opened)
+                opened = opened + 1
         cursors = tuple(cursor for cursor in (*lanes, *waiting) if cursor is not None)
         self.position = Position(epoch, opened, cursors) if cursors else Position(epoch + 1)
         self._assign(missing)

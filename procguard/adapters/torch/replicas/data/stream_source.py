@@ -44,7 +44,8 @@ class StreamSchedule(BatchSchedule):
         self._pending = self.manager.current_step() + 1, position
 
     def restore(self, step: int | None, position: Position) -> None:
-        self._committed, self._pending = (step, position), None
+        self._committed = (step, position)
+        self._pending = None
 
     @property
     def epoch(self) -> int:
@@ -86,8 +87,10 @@ class StreamSource:
                 raise UsageError(f"{name} is {value!r}; use an integer of at least {least}")
         if loader.batch_size is None and global_batch_size is not None:
             raise UsageError("global_batch_size counts samples, so it requires the DataLoader's batch_size")
-        self._manager, self._loader = manager, loader
-        self._seed_collate_fn, self._open_shards = seed_collate_fn, open_shards
+        self._manager = manager
+        self._loader = loader
+        self._seed_collate_fn = seed_collate_fn
+        self._open_shards = open_shards
         self._shards = Shards(loader.dataset, seed, shuffle_buffer)
         self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
         order = batch_order(
@@ -107,7 +110,8 @@ class StreamSource:
         """Return a batch of the current step. The first call in a step is a collective."""
         step = self._manager.steps_begun()
         if self._last_read_attempt != step:
-            self._last_read_attempt, self._samples = step, {}
+            self._last_read_attempt = step
+            self._samples = {}
             self.begin_pass()
             is_warmup = not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
             if not is_warmup:
@@ -169,12 +173,14 @@ class StreamSource:
 
     def _global_batch_indices(self, place: BatchPosition) -> range:
         """Each rank's indices are contiguous, so that the rank reads from few shards."""
-        order, shares = self.sampler.order, self.sampler.step_shares
+        order = self.sampler.order
+        shares = self.sampler.step_shares
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
         return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
 
     def _read_step_samples(self) -> None:
-        manager, order = self._manager, self.sampler.order
+        manager = self._manager
+        order = self.sampler.order
         size = len(self.sampler.step_shares) * order.share_size
         lanes = min(size, self._open_shards or size // order.batch_size)
         plan = self._plan(lanes, size)
@@ -243,7 +249,8 @@ class StreamSource:
             results = {lane: self._readers.read(epoch, cursors[lane], len(reads[lane])) for lane in reads}
         updates = {}
         for lane, numbers in reads.items():
-            before, (found, after) = cursors[lane], results[lane]
+            before = cursors[lane]
+            (found, after) = results[lane]
             first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
             for number, (index, sample) in zip(numbers, found, strict=False):
                 if number in local_indices:
@@ -299,7 +306,8 @@ def exchange(
         if merged is None:
             return None
         states = merged.numpy().tobytes()
-    updates, start = {}, 0
+    updates = {}
+    start = 0
     for lane, (is_present, count, is_short, is_finished, block, offset, length) in enumerate(rows):
         if is_present:
             state = states[start : start + length]

@@ -25,7 +25,8 @@ class _Muted(dict[int, None]):
     """A set of parameters. Looking up any other parameter calls the listener."""
 
     def __init__(self, listener: weakref.WeakMethod[Any], log: list[torch.Tensor]) -> None:
-        self._listener, self._log = listener, log
+        self._listener = listener
+        self._log = log
 
     def __missing__(self, key: int) -> None:
         self.notify(self._log.pop())
@@ -79,7 +80,8 @@ class Arrivals:
         """Choose the parameters to which ``mute`` applies. ``keys`` must not be modified later."""
         if keys is not self._selected:
             self._muted.clear()
-            self._selected, self._excepted = keys, list(keys)
+            self._selected = keys
+            self._excepted = list(keys)
         self._muted.update(dict.fromkeys(self._excepted))
         self._excepted = []
         self.deselect(excepted)

@@ -61,7 +61,8 @@ class Bucket:
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
     def begin(self) -> None:
-        self._unused, self._version = [], None
+        self._unused = []
+        self._version = None
         for index, given in self._assigned_grads.items():
             kept = given()
             if kept is not None and self.parameters[index].grad is not kept:
@@ -96,7 +97,8 @@ class Bucket:
         """
         if self.flat is None:
             self._allocate()
-        parameters, views = self.parameters, self._views
+        parameters = self.parameters
+        views = self._views
         moved = [index for index, each in gradients.items() if each.data_ptr() != self._addresses[index]]
         absent = (
             [index for index in indices if index not in gradients] if len(gradients) < len(indices) else []
@@ -178,7 +180,8 @@ class Bucket:
     def release_if_sharded(self) -> None:
         """Drop the flat tensor, so that ``zero_grad`` frees sharded gradients as it does under FSDP."""
         if self._is_sharded:
-            self.flat, self._views = None, []
+            self.flat = None
+            self._views = []
 
     def discard_buffer(self, flat: torch.Tensor) -> None:
         """Stop using ``flat`` after an aborted reduction. Each gradient in it is replaced with zeros."""
@@ -232,7 +235,8 @@ def buckets_of(
 ) -> list[Bucket]:
     """Divide the parameters into buckets, last layer first. A parameter above the cap gets its own bucket."""
     buckets: list[list[torch.Tensor]] = []
-    kind, free_bytes = None, 0.0
+    kind = None
+    free_bytes = 0.0
     for parameter in reversed(parameters):
         size_bytes = local(parameter).numel() * parameter.element_size()
         if (parameter.dtype, parameter.device) != kind or size_bytes > free_bytes:

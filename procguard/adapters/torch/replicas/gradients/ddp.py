@@ -53,7 +53,8 @@ from procguard.errors import UsageError
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
-TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
+TARGET_BUCKET_COUNT = 8
+SMALL_BUCKET_MB = 4.0
 """``prepare``'s bucket count and minimum size. Keeps the last bucket, which overlaps with nothing, small."""
 MEBIBYTE = 1 << 20
 
@@ -148,7 +149,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         loop_of(manager).models.add(manager, self, self._norms)
 
     def _install_hooks(self) -> None:
-        parameters, trained = self._averaged.including_frozen(), self._averaged.tensors
+        parameters = self._averaged.including_frozen()
+        trained = self._averaged.tensors
         is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
         self._is_sharded = any(map(is_dtensor, parameters))
         is_plain = not (self._torch_wrappers or self._is_sharded)
@@ -156,7 +158,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._may_miss_backward = self._is_alone and self._overlaps
         """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
         self._overlaps &= not self._is_alone
-        self._arrivals, self._muted_accumulate = Arrivals(self._on_arrival), False
+        self._arrivals = Arrivals(self._on_arrival)
+        self._muted_accumulate = False
         if self._may_miss_backward:  # a frozen parameter's hook costs nothing until it may be needed
             parameters = [trained[0], trained[-1], *self._averaged.others(parameters)]
         self._arrivals.hook(parameters)
@@ -418,7 +421,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._averaged.update(self._manager)
             reduction = LocalPass(self._manager, self._averaged.tensors, self._statistics, self._finite)
         else:
-            reduction, self._reduction = self._reduction or self._new_reduction(), None
+            reduction = self._reduction or self._new_reduction()
+            self._reduction = None
         if not self.has_reduced():
             self._stale.drop()
         reduction.finish()

@@ -27,4 +27,5 @@ class LaunchOrder:
 
     def commit(self) -> None:
         """Adopt the tentative order. Call this once the step has committed."""
-        self._learned, self._proposed = self._proposed or self._learned, None
+        self._learned = self._proposed or self._learned
+        self._proposed = None

@@ -27,15 +27,18 @@ class LocalPass:
         statistics: RunningStatistics,
         check: FiniteCheck | None,
     ) -> None:
-        self._manager, self._parameters = manager, parameters
-        self._statistics, self._check = statistics, check
+        self._manager = manager
+        self._parameters = parameters
+        self._statistics = statistics
+        self._check = check
         self.step = manager.steps_begun()
         self._readback: Readback | None = None
         self._indices: Sequence[int] = ()
         self._versions: list[int] = []
 
     def finish(self) -> None:
-        check, contributes = self._check, bool(contribution_of(self._manager).weight)
+        check = self._check
+        contributes = bool(contribution_of(self._manager).weight)
         if not contributes:  # the batch is a placeholder for one that was skipped
             for parameter in self._parameters:
                 parameter.grad = None

@@ -32,7 +32,9 @@ from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
 """Consecutive overflows or repairs that make a replica faulty. Steps where all have one do not count."""
-EXCLUDED, NEEDS_REPAIR, LAST_CHECK_FINITE = 0, 1, 2
+EXCLUDED = 0
+NEEDS_REPAIR = 1
+LAST_CHECK_FINITE = 2
 """Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
 - Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
@@ -51,7 +53,8 @@ class FiniteCheck:
     """
 
     def __init__(self, manager: Any, norms: GradientNorms, *, ranks_finish_together: bool) -> None:
-        self._manager, self.norms = manager, norms
+        self._manager = manager
+        self.norms = norms
         self.takes_norms = False
         self.exclusion_enabled = manager.on_nonfinite == "exclude"
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
@@ -76,7 +79,8 @@ class FiniteCheck:
         """The last two identify an attempt, as ``manager.steps_begun()``."""
 
     def begin(self) -> None:
-        manager, loop = self._manager, loop_of(self._manager)
+        manager = self._manager
+        loop = loop_of(self._manager)
         step = manager.current_step()
         # Without a barrier, the peers could commit before this replica rejects the gradients.
         can_wait = loop.script_may_repair and (manager.confirms_steps or not manager.has_peers)
@@ -85,7 +89,10 @@ class FiniteCheck:
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
-        self._step, self._indices, self._summaries, self._is_excluded = step, [], [], False
+        self._step = step
+        self._indices = []
+        self._summaries = []
+        self._is_excluded = False
         self.takes_norms = loop.recorder is not None
 
     def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
@@ -125,7 +132,8 @@ class FiniteCheck:
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""
-        manager, is_finite = self._manager, are_finite is not False
+        manager = self._manager
+        is_finite = are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = are_finite
         if is_finite:
@@ -206,7 +214,8 @@ class FiniteCheck:
 
         If the training loop already has the gradients, it is too late to rescale them, and the step fails.
         """
-        manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
+        manager = self._manager
+        self._saw_exclusion = bool(flags[EXCLUDED])
         if flags[NEEDS_REPAIR]:
             self._received_nonfinite_in = manager.steps_begun()
         self._overflows = (

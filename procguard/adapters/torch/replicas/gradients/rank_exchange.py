@@ -40,8 +40,10 @@ class RankExchange:
     """Pipelines the buckets of one backward pass. On a GPU, it waits in a side stream, so nothing blocks."""
 
     def __init__(self, group: Any, device: torch.device, waiting: Waiting) -> None:
-        self._group, self._waiting = group, waiting
-        self._size, self._rank = group.size(), group.rank()
+        self._group = group
+        self._waiting = waiting
+        self._size = group.size()
+        self._rank = group.rank()
         self._stream = _side_stream(device) if device.type == "cuda" else None
         self._uses_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(group)
         self._scattering: deque[_BucketInFlight] = deque()

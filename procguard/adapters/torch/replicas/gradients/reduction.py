@@ -21,7 +21,8 @@ from procguard.arrays.dtensors import local
 from procguard.client.step.replica import Replica
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
-POSITION, FLAGS = 0, 1
+POSITION = 0
+FLAGS = 1
 """Offsets into the *extras* at the end of each bucket, which are summed along with the gradients.
 
 ``POSITION`` is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
@@ -109,7 +110,8 @@ class Reduction:
 
     def ready(self, number: int, index: int) -> list[int]:
         """Act on a recorded gradient. Returns the IDs of further parameters to watch."""
-        missing, watched = self._missing[number], self._watched[number]
+        missing = self._missing[number]
+        watched = self._watched[number]
         if index in watched:
             self._copy_to_bucket(number)
         if self._exchange is not None:
@@ -192,7 +194,9 @@ class Reduction:
             return 1.0
 
     def _copy_to_bucket(self, number: int) -> None:
-        bucket, indices, self._uncopied[number] = self._buckets[number], sorted(self._uncopied[number]), []
+        bucket = self._buckets[number]
+        indices = sorted(self._uncopied[number])
+        self._uncopied[number] = []
         if not self._missing[number]:
             self._positions.setdefault(number, len(self._positions))
         gradients = bucket.gradients(indices)

@@ -32,7 +32,8 @@ class StaleGradients:
             self._stale.pop(key, None)
 
     def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
-        self._known, self._stale = parameters, {}
+        self._known = parameters
+        self._stale = {}
         self._absent = [each for each in parameters if each.grad is None]
 
     def drop(self) -> None:

@@ -45,10 +45,14 @@ class LoopDriver:
     """Receives the Manager's events. It is created before the Manager joins the job."""
 
     def __init__(self, manager: Any, read_state: Callable[[], TrainState]) -> None:
-        self._manager, self._read_state = manager, read_state
+        self._manager = manager
+        self._read_state = read_state
         self._loop = loop_of(manager)
-        self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
-        self._has_reported_end, self._outer_loops = False, running_loop_lines()
+        self._loop.driver = self
+        self._position = self._loop.position
+        self._guesses = self._loop.guesses
+        self._has_reported_end = False
+        self._outer_loops = running_loop_lines()
         self._peer_finished = threading.Condition()
 
     def _committed_step(self) -> int:
@@ -57,7 +61,8 @@ class LoopDriver:
     # --- what the script calls ----------------------------------------------------------------------
 
     def steps(self, count: int) -> Iterator[int]:
-        manager, repeats = self._manager, 0
+        manager = self._manager
+        repeats = 0
         self.on_counted_loop()
         self._position.begin_steps()
         while not self._has_reached(count):
@@ -128,7 +133,9 @@ class LoopDriver:
 
     def skip_pass(self, epoch: int, requested: int | None) -> bool:
         """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
-        manager, position, has_counter = self._manager, self._position, partial(self.may_have_counter, epoch)
+        manager = self._manager
+        position = self._position
+        has_counter = partial(self.may_have_counter, epoch)
         if position.counting is Counting.UNKNOWN:
             counting = Counting.FROM_JOB
             skipped = None if position.uses_steps else self.epochs_skipped(epoch)

@@ -72,7 +72,9 @@ class Guesses:
         (loop, *_), names = _epoch_loops()
         if _is_bounded_by_job(loop, names):
             return Counting.FROM_JOB
-        counting, reason, self._is_seen = Counting.FROM_JOB, "", is_seen
+        counting = Counting.FROM_JOB
+        reason = ""
+        self._is_seen = is_seen
         if reads := self.reads & {"load_state_dict"} if is_seen else self.reads:
             reason = f"The script has used {' and '.join(sorted(reads))} before its loop"
         elif loop is not None and _exits_at_position(loop, names):
@@ -145,7 +147,8 @@ class Guesses:
         """Warn if an iterator with a position of its own wraps the loader's ``iterator``."""
         if iterator is None or self._has_checked_wrappers:
             return
-        self._has_checked_wrappers, found = True, internals.referrers(iterator)
+        self._has_checked_wrappers = True
+        found = internals.referrers(iterator)
         if tuples := [each for each in found if type(each) is tuple]:  # zip holds its iterators in one
             found += internals.referrers(*tuples)
         wrappers = set(map(type, found))
@@ -195,7 +198,8 @@ def loop_start(outside: set[int]) -> LoopStart | None:
 
     The loops on the lines ``outside`` were running before the job was joined, so they count its runs.
     """
-    (loops, names), values = _epoch_loops(), []
+    (loops, names) = _epoch_loops()
+    values = []
     for loop in [each for each in loops if each is None or each.lineno not in outside]:
         if not isinstance(loop, ast.For) or _exits_at_position(loop, names) or _hides_loop(loop):
             return None

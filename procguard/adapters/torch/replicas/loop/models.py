@@ -31,7 +31,8 @@ class Models:
         self.on_step_ended()
 
     def on_step_ended(self) -> None:
-        self._after_step.nodes, self.last_step_committed = internals.autograd_nodes_created(), False
+        self._after_step.nodes = internals.autograd_nodes_created()
+        self.last_step_committed = False
 
     def on_commit(self) -> None:
         self.last_step_committed = True

@@ -191,7 +191,8 @@ class Position:
 
     def assume(self, counting: Counting, epoch: int) -> None:
         """Record how the script counts. ``epoch`` is the job's, as in the methods below."""
-        self.counting, self._missed_epochs = counting, epoch
+        self.counting = counting
+        self._missed_epochs = epoch
 
     def begin_epoch(self, epoch: int) -> None:
         self._open_loops += 1
@@ -215,7 +216,8 @@ class Position:
 
     def on_batch(self, current: Pass, epoch: int, step: int, role: Role) -> Effects:
         """Handle a fetch, which may have healed into a later epoch. ``ABANDON`` also ends the pass."""
-        self._serving, self._peek = current, None
+        self._serving = current
+        self._peek = None
         if role is Role.UNMANAGED:
             current.epoch = epoch
             return ()
@@ -231,7 +233,8 @@ class Position:
                 return Effect.CONTRIBUTE, Effect.HEAL_AGAIN
             # This script need not tolerate an epoch without training, so the pass moves to the job's epoch.
             self._missed_epochs += epoch - current.epoch
-            current.epoch, current.is_overtaken = epoch, False
+            current.epoch = epoch
+            current.is_overtaken = False
             return (Effect.CONTRIBUTE,)
         if self.may_be_surplus(current) and self.peer_has_finished(step):
             return (Effect.ABANDON,)

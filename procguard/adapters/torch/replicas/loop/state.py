@@ -44,8 +44,10 @@ class Loop:
     """
 
     def __init__(self) -> None:
-        self.position, self.guesses = Position(), Guesses()
-        self.models, self.turns = Models(), OptimizerTurns()
+        self.position = Position()
+        self.guesses = Guesses()
+        self.models = Models()
+        self.turns = OptimizerTurns()
         self.driver: Any = None
         self.prepared_step: Callable[[], Any] = lambda: None
         self.data_ranks = 1
@@ -83,7 +85,8 @@ def loop_of(manager: Any) -> Loop:
 
 def contribution_of(manager: Any) -> Contribution:
     """Return this replica's contribution to the current step. Blocks until the quorum has formed."""
-    contribution, step = loop_of(manager).contribution, manager.steps_begun()
+    contribution = loop_of(manager).contribution
+    step = manager.steps_begun()
     if contribution is not None and contribution.step == step:
         return contribution
     equal = 1 / max(1, manager.num_participants())
@@ -103,10 +106,12 @@ def begin_step(manager: Any) -> None:
 
     Starting a step may heal, so between a forward pass and its backward pass, the latter starts the step.
     """
-    loop, is_in_step = loop_of(manager), manager.is_in_step()
+    loop = loop_of(manager)
+    is_in_step = manager.is_in_step()
     if (attempt := loop.position.on_zero_grad()) and is_in_step and attempt == manager.steps_begun():
         return
-    models, may_heal = loop.models, backward_must_start_step(manager) and getattr(manager, "has_peers", True)
+    models = loop.models
+    may_heal = backward_must_start_step(manager) and getattr(manager, "has_peers", True)
     if not (may_heal and models.may_have_run_forward()):
         manager.start_quorum()
     # Code such as ``total += loss`` looks like a forward pass too, and should not cost the overlap with the

@@ -53,14 +53,19 @@ class ManagerCheckpoints:
         state: ManagerState,
         awaits_quorum: Callable[[], bool],
     ) -> None:
-        self._manager, self._membership, self._awaits_quorum = manager, membership, awaits_quorum
-        self.state, self.is_open, self._pid = state, True, os.getpid()
+        self._manager = manager
+        self._membership = membership
+        self._awaits_quorum = awaits_quorum
+        self.state = state
+        self.is_open = True
+        self._pid = os.getpid()
         self._can_save_live_state = self._is_writer = True
         self._has_lost_peer = self._is_withholding = False
         self._blocked_at = self._blocked_polls = 0
         self._last_peers: set[Incarnation] = set()
         """The members of the last quorum that had several, until a checkpoint has made up for their loss."""
-        self.ctrl_c, self._is_single_rank = CtrlC(), joined.group_world_size == 1
+        self.ctrl_c = CtrlC()
+        self._is_single_rank = joined.group_world_size == 1
         is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
         state.add_settings(manager.settings)
         with manager.pause_progress("resume"):
@@ -117,7 +122,8 @@ class ManagerCheckpoints:
             # whole job must not find its state.
             self._is_withholding = is_outvoted and not is_writer
             self._can_save_live_state = not self._is_withholding
-            self._has_lost_peer, self._is_writer = False, is_writer
+            self._has_lost_peer = False
+            self._is_writer = is_writer
             self.ctrl_c.step_ended()
             if self._manager.has_peers and not self._membership.group_rank:
                 self._save_if_only_copy()
@@ -153,7 +159,8 @@ class ManagerCheckpoints:
 
     def discard_state(self) -> None:
         """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
-        self._is_withholding, self._can_save_live_state = True, False
+        self._is_withholding = True
+        self._can_save_live_state = False
         self.snapshots.discard()
         self.snapshots.retract_checkpoint()
 
@@ -211,7 +218,8 @@ class ManagerCheckpoints:
         if (step := self.state.step) != self._blocked_at:
             if self._blocked_polls >= BLOCKED_POLLS:
                 self.snapshots.set_blocked(False)
-            self._blocked_at, self._blocked_polls = step, 0
+            self._blocked_at = step
+            self._blocked_polls = 0
         elif is_unreachable or (self._has_lost_peer and self._awaits_quorum()):
             self._blocked_polls += 1
             if self._blocked_polls == BLOCKED_POLLS:

@@ -53,7 +53,9 @@ class ManagerState:
         sampler: BatchSchedule | None,
         overrides: dict[str, tuple[str, StateFns] | None],
     ) -> None:
-        self.model, self._sampler, self._overrides = model, sampler, overrides
+        self.model = model
+        self._sampler = sampler
+        self._overrides = overrides
         self._resumed: Resumed | None = None
         """The loaded checkpoint. Kept through the first step, because the script may register more parts."""
         self._unregistered_parts: set[str] = set()
@@ -62,7 +64,9 @@ class ManagerState:
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
         """Bind to the Manager's state. Another replica's checkpoint does not overwrite ``may_differ``."""
-        self._state, self._replica, self._may_differ = state, replica, may_differ
+        self._state = state
+        self._replica = replica
+        self._may_differ = may_differ
 
     def add_settings(self, settings: ScriptSettings) -> None:
         settings.add_training(self.model.model, self.model.optimizer)
@@ -97,7 +101,8 @@ class ManagerState:
 
     def read_saved(self, reader: Reader) -> dict[str, Any]:
         """Read the registered parts from a checkpoint. For unregistered parts, only verify checksums."""
-        saved, parts = reader.skeleton["state"], self._parts()
+        saved = reader.skeleton["state"]
+        parts = self._parts()
         self._unregistered_parts = saved.keys() - parts.keys()
         reader.verify({name: saved[name] for name in self._unregistered_parts})
         return {
@@ -124,7 +129,8 @@ class ManagerState:
 
     def load_registered(self, key: str) -> None:
         """Load a part that the script registered after the checkpoint was loaded."""
-        name, parts = self._checkpoint_name(key), self._parts()
+        name = self._checkpoint_name(key)
+        parts = self._parts()
         if self._resumed is not None and name in self._unregistered_parts:
             self._unregistered_parts.remove(name)
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
@@ -193,20 +199,24 @@ class ManagerState:
         """Return the data position in samples, so that it stays valid if the number of ranks changes."""
         if (sampler := self._sampler) is None:
             return None
-        progress, fixed = self._state.progress, sampler.global_batch
+        progress = self._state.progress
+        fixed = sampler.global_batch
         shares = (
             progress.batches if fixed is None else progress.step * fixed.shares + self._state.share_offset
         )
         return shares * sampler.order.share_size
 
     def _load_progress(self, saved: dict[str, Any]) -> None:
-        samples, sampler = saved.get("samples"), self._sampler
+        samples = saved.get("samples")
+        sampler = self._sampler
         progress = {"batches_committed": saved["step"]} | saved
         if sampler is not None and samples is not None:
-            before, length = saved.get("samples_per_epoch"), sampler.samples_per_epoch
+            before = saved.get("samples_per_epoch")
+            length = sampler.samples_per_epoch
             if before and length and before != length:  # keep the epoch, and the completed fraction of it
                 samples = _samples_to_batches(samples * length // before, sampler) * sampler.order.share_size
-            shares, fixed = _samples_to_batches(samples, sampler), sampler.global_batch
+            shares = _samples_to_batches(samples, sampler)
+            fixed = sampler.global_batch
             if fixed is None:
                 progress |= {"batches_committed": shares, "share_offset": 0}
             else:
@@ -235,5 +245,6 @@ def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
     of a batch, so rounding down could move the data position back into an epoch that is already complete. In
     that case, round up.
     """
-    shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
+    shares = samples // sampler.order.share_size
+    epoch = sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

@@ -52,8 +52,10 @@ class ResumedState:
         *,
         is_mid_epoch: bool,
     ) -> None:
-        self._get_registered_state, self._reload_model = get_registered_state, reload_model
-        self._optimizers, self._is_mid_epoch = optimizers, is_mid_epoch
+        self._get_registered_state = get_registered_state
+        self._reload_model = reload_model
+        self._optimizers = optimizers
+        self._is_mid_epoch = is_mid_epoch
         self._parameters = dict(model.named_parameters())
         self._weights = self._digest_weights()
         self._resumed_groups = self._copy_groups()

@@ -85,7 +85,8 @@ class TrainingManager(Manager):
             announce_directory(self._checkpoint_options.checkpoint_dir)
             arguments.setdefault("stop_signals", STOP_SIGNALS)
         settings = TrainerSettings.read()
-        address, min_size = arguments.get("lighthouse_addr"), arguments["min_replica_size"]
+        address = arguments.get("lighthouse_addr")
+        min_size = arguments["min_replica_size"]
         self.has_peers = not is_alone(settings, address, min_size)
         if not self.has_peers:
             arguments["lighthouse_addr"] = "127.0.0.1"  # selects the loopback interface; never contacted

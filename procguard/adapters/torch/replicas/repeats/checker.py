@@ -125,12 +125,19 @@ class GradientChecker:
     ) -> None:
         self._model = model
         self._rejections = Rejections(DISCARDS_MAX if max_retries is None else min(DISCARDS_MAX, max_retries))
-        self._repeats_all, self._on_outlier = repeats_all, on_outlier
-        self._manager, self._report, self._loop = manager, report, loop_of(manager)
-        self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
+        self._repeats_all = repeats_all
+        self._on_outlier = on_outlier
+        self._manager = manager
+        self._report = report
+        self._loop = loop_of(manager)
+        self._finds_outliers = finds_outliers
+        self._audit_every = audit_every
+        self._may_discard = may_discard
         self._rank, self._ranks = ranks
-        self._state, self._known_norms = state, state.gradient_norms
-        self._history, self._budget = NormHistory(), RepeatBudget()
+        self._state = state
+        self._known_norms = state.gradient_norms
+        self._history = NormHistory()
+        self._budget = RepeatBudget()
         self._recorder = self._loop.recorder = Recorder(model)
         self.wants_repeat = False
         self.batch_number: int | None = None
@@ -140,7 +147,8 @@ class GradientChecker:
         self._outlier: Outlier | None = None
         self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
         self._is_reproducible = True
-        self._reports, self._unchecked_because = ReportLimit(), ""
+        self._reports = ReportLimit()
+        self._unchecked_because = ""
         self._number = self._doubtful_until = -1
         self._discards = self._blames = self._wasted = 0
         self._description = f"gradient checks with audit_every={audit_every}"
@@ -150,14 +158,21 @@ class GradientChecker:
     # --- the start of an attempt --------------------------------------------------------------------
 
     def on_step_began(self, current: Round, number: int) -> None:
-        manager, self._is_trial = self._manager, current.is_trial or current.is_rehearsal
+        manager = self._manager
+        self._is_trial = current.is_trial or current.is_rehearsal
         if self._state.gradient_norms and self._state.gradient_norms is not self._known_norms:  # a peer's
             self._history, self._known_norms = NormHistory(), self._state.gradient_norms
             for norms in self._state.gradient_norms:
                 self._history.add(norms)
         if number != self._number:
-            self._number, self._discards, self._blames, self._wasted = number, 0, 0, 0
-        self.wants_repeat, self.batch_number, self._swap, self._norms = False, None, None, None
+            self._number = number
+            self._discards = 0
+            self._blames = 0
+            self._wasted = 0
+        self.wants_repeat = False
+        self.batch_number = None
+        self._swap = None
+        self._norms = None
         quorum = current.quorum if self._may_discard and not self._is_trial else None
         self._is_marked = quorum is not None and wants_repeat(quorum)
         last = self._step
@@ -176,7 +191,10 @@ class GradientChecker:
 
     def _begin_repeat(self) -> bool:
         """Returns False, on all ranks, if a replica has joined, left or healed since the first attempt."""
-        manager, step, offer, encoded = self._manager, self._step, None, None
+        manager = self._manager
+        step = self._step
+        offer = None
+        encoded = None
         self._discards += 1
         if step is not None and step.final_generators is not None and step.batch_number is not None:
             step.results = step.results or [self._read_norms()]
@@ -190,12 +208,14 @@ class GradientChecker:
         rows = self._gather(offer)
         if rows is None or not all(each and each[0] == rows[0][0][0] for row in rows for each in row):
             return False
-        offers, own = [[_Offer(*each) for each in row] for row in rows], manager.participating_rank()
+        offers = [[_Offer(*each) for each in row] for row in rows]
+        own = manager.participating_rank()
         if own is None or step is None:  # a spare only takes part in the exchanges
             step = self._step = _Step(Recording(), [], None, offers[0][0].identity[-1])
         step.attempts += 1
         self._wasted += not self._is_audited
-        recording, number = step.recording, step.batch_number
+        recording = step.recording
+        number = step.batch_number
         if pair := _pair(offers):
             content = b"".join(map(bytes, encoded.parts())) if encoded and own in pair else b""
             if (contents := gather_bytes(manager, self._rank, self._ranks, content)) is None:
@@ -229,7 +249,8 @@ class GradientChecker:
             self._check_first_attempt(outlier)
 
     def _check_first_attempt(self, outlier: Outlier | None) -> None:
-        manager, step = self._manager, self._step
+        manager = self._manager
+        step = self._step
         if step is not None:
             step.results = [self._norms]
         if self._audit_every and step is not None and not step.recording.batches:
@@ -238,7 +259,8 @@ class GradientChecker:
                 "loader; pass the DataLoader to prepare(), or remove audit_every"
             )
         if step is not None and self._is_audited and not self._is_marked:
-            step.outlier, self.wants_repeat = outlier, True
+            step.outlier = outlier
+            self.wants_repeat = True
             manager.abandon_step()
         elif outlier is None:
             return
@@ -247,7 +269,8 @@ class GradientChecker:
             if outlier.is_unexplained and self._has_barrier and manager.is_participating():
                 self._reject_if_applied(outlier, obstacle)
         else:
-            step.outlier, self.wants_repeat = outlier, True
+            step.outlier = outlier
+            self.wants_repeat = True
             # This class of error blames neither the replica nor the batch.
             reason = f"the gradient norm is {outlier.factor:.3g} times the usual one, so the step is repeated"
             if recovery_level() < logging.WARNING:  # the Manager then takes the error for a peer's failure
@@ -256,7 +279,9 @@ class GradientChecker:
 
     def _reject_if_applied(self, outlier: Outlier, obstacle: str) -> None:
         """Fail a step that cannot be repeated, unless the script has made its outlier harmless."""
-        manager, step, norm = self._manager, self._step, hypot(*self._norms or ())
+        manager = self._manager
+        step = self._step
+        norm = hypot(*self._norms or ())
         applied = total_norm(local(each.grad) for each in self._model.parameters() if each.grad is not None)
         contributors = manager.num_participants() * self._ranks
         if reason := self._rejections.obstacle(norm, applied, self._state.usual_norm, contributors):
@@ -306,7 +331,9 @@ class GradientChecker:
         return next((text for text, applies in obstacles.items() if applies), "")
 
     def _compare(self, outlier: Outlier | None) -> None:
-        step, swap, norms = self._step, self._swap, self._norms
+        step = self._step
+        swap = self._swap
+        norms = self._norms
         assert step is not None
         earlier = swap.expected if swap else step.results
         distances = [distance(norms, each) for each in earlier if norms and each]
@@ -337,7 +364,8 @@ class GradientChecker:
             self._announce(step, decision)
 
     def _announce(self, step: _Step, decision: Decision) -> None:
-        manager, number = self._manager, self._number
+        manager = self._manager
+        number = self._number
         if decision.blamed:
             self._wasted = 0
             self._budget.on_blame()
@@ -383,7 +411,8 @@ class GradientChecker:
                 self.wants_repeat = any(all_gather_values(self.wants_repeat))
             if step is not None:
                 if step.final_generators is None:
-                    step.final_generators, step.final_buffers = generator_state(), self._recorder.buffers()
+                    step.final_generators = generator_state()
+                    step.final_buffers = self._recorder.buffers()
                 if self.wants_repeat:  # a stop or a heal may save the state before the repeat
                     self._recorder.rewind(step.recording)
 

@@ -9,23 +9,29 @@ from statistics import median
 from typing import NamedTuple
 
 WINDOW = 64
-STEPS_MIN, STEPS_MIN_FOR_EXTREMES = 16, 4
-DEVIATIONS_MIN, SPREAD_MIN = 6.0, 0.05
+STEPS_MIN = 16
+STEPS_MIN_FOR_EXTREMES = 4
+DEVIATIONS_MIN = 6.0
+SPREAD_MIN = 0.05
 """The limit in robust standard deviations of a tensor's logarithmic norm, and the smallest such deviation."""
 JUMP = 2.5
 """An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
-EXTREME, ALWAYS_EXTREME = 20.0, 100.0
+EXTREME = 20.0
+ALWAYS_EXTREME = 100.0
 """An extreme norm exceeds the recent 90th percentile by the first factor, or if familiar, by the second."""
 UNEXPLAINED = 1e6
 """No data explains a norm of this many times the usual one."""
 NEGLIGIBLE = 1e-4
 """Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
-FAMILIAR_SHAPE, FAMILIAR_SIZE = 0.15, 2.0
+FAMILIAR_SHAPE = 0.15
+FAMILIAR_SIZE = 2.0
 """How far an outlier's distribution over the tensors, and its size, may be from those of a committed one."""
 CLIPPED = 4.0
 """A script has clipped an outlier if it is this many times smaller than averaging alone would make it."""
-REPEAT_SHARE, CREDIT_MAX = 0.01, 5.0
-REPORT_INTERVAL, REPORT_GROWTH = 100, 10.0
+REPEAT_SHARE = 0.01
+CREDIT_MAX = 5.0
+REPORT_INTERVAL = 100
+REPORT_GROWTH = 10.0
 
 Norms = Sequence[float]
 """The norm of each parameter's gradient, or 0 if the parameter has none."""
@@ -76,11 +82,13 @@ class NormHistory:
             return Outlier(factor, is_extreme=True, is_unexplained=True) if factor >= UNEXPLAINED else None
         if len(self._rows) < STEPS_MIN_FOR_EXTREMES or len(norms) != len(self._rows[-1]):
             return None
-        total, usual = hypot(*norms), median(self._totals)
+        total = hypot(*norms)
+        usual = median(self._totals)
         if total < max(JUMP / 2 * usual, self._floor):
             return None
         # With the maximum instead of a percentile, one unusual batch would hide the errors after it.
-        factor, high = total / usual, sorted(self._totals)[9 * (len(self._totals) - 1) // 10]
+        factor = total / usual
+        high = sorted(self._totals)[9 * (len(self._totals) - 1) // 10]
         if total > ALWAYS_EXTREME * high or (total > EXTREME * high and not self._is_familiar(norms, factor)):
             return Outlier(
                 factor, is_extreme=True, is_unexplained=total >= UNEXPLAINED * max(usual, self._floor)
@@ -136,7 +144,8 @@ class Rejections:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._count = limit, 0
+        self._limit = limit
+        self._count = 0
         self._last_norm = 0.0
         """That of the last discarded attempt, until a step commits without an outlier."""
 
@@ -157,7 +166,8 @@ class Rejections:
         )
 
     def on_discard(self, norm: float) -> None:
-        self._count, self._last_norm = self._count + 1, norm
+        self._count = self._count + 1
+        self._last_norm = norm
 
     def on_commit(self, *, had_outlier: bool) -> None:
         self._count = 0
@@ -169,7 +179,9 @@ class ReportLimit:
     """Allows one report per ``REPORT_INTERVAL`` steps, and earlier ones for much larger outliers."""
 
     def __init__(self) -> None:
-        self._step, self._factor, self._omitted = -REPORT_INTERVAL, 0.0, 0
+        self._step = -REPORT_INTERVAL
+        self._factor = 0.0
+        self._omitted = 0
 
     def admit(self, step: int, outlier: Outlier) -> int | None:
         """Return how many outliers were omitted since the last report, or None to omit this one."""

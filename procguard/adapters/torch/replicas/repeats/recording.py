@@ -80,7 +80,8 @@ class Recorder:
     """Records or replays the current attempt. ``ElasticLoader`` passes each batch through it."""
 
     def __init__(self, model: nn.Module) -> None:
-        self.current, self._generators = Recording(), FrequentReader()
+        self.current = Recording()
+        self._generators = FrequentReader()
         self._is_replaying = self._copies_large = False
         self._loaders: dict[int, int] = {}
         self._deliveries = 0
@@ -94,7 +95,9 @@ class Recorder:
     def record(self) -> None:
         self._copies_large = self._copies_large or self.current.is_modified
         self.current = Recording([self._generators.read()])
-        self._is_replaying, self._loaders, self._deliveries = False, {}, 0
+        self._is_replaying = False
+        self._loaders = {}
+        self._deliveries = 0
         self._first_buffers = self.buffers()
 
     def buffers(self) -> Buffers:
@@ -121,7 +124,9 @@ class Recorder:
         return found
 
     def replay(self, recording: Recording) -> None:
-        self.current, self._is_replaying, self._deliveries = recording, True, 0
+        self.current = recording
+        self._is_replaying = True
+        self._deliveries = 0
         self.rewind(recording)
 
     def rewind(self, recording: Recording) -> None:
@@ -130,7 +135,8 @@ class Recorder:
         restore_buffers(self._first_buffers)
 
     def read(self, source: Any, position: BatchPosition, *, is_stream: bool) -> Any:
-        loader, recording = self._loaders.setdefault(id(source), len(self._loaders)), self.current
+        loader = self._loaders.setdefault(id(source), len(self._loaders))
+        recording = self.current
         key = f"{loader} {position.share} {position.part}"
         if self._is_replaying and key in recording.batches:
             if is_stream:  # the replicas agree on the stream's position in every attempt

@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
-SIMILAR, REPRODUCED, AUDITED = 0.25, 0.01, 0.001
+SIMILAR = 0.25
+REPRODUCED = 0.01
+AUDITED = 0.001
 """The largest distances at which an outlier is confirmed, a peer's result is used, and an audit passes."""
 CONTROL_MARGIN = SIMILAR / REPRODUCED
 ATTEMPTS_MAX = 3

@@ -47,7 +47,8 @@ class ReplicaBuilder:
     def __init__(self, arguments: dict[str, Any]) -> None:
         self.options = SetupOptions.parse(arguments)
         self._has_nonfinite_policy = "on_nonfinite" in arguments
-        self.rank, self.ranks = 0, 1
+        self.rank = 0
+        self.ranks = 1
         self.parallelism = Parallelism(0, 1)
         self._saved: ManagerState | None = None
 
@@ -57,7 +58,8 @@ class ReplicaBuilder:
 
     def connect_ranks(self, device: torch.device) -> None:
         """Initialize ``torch.distributed`` if the replica has several ranks."""
-        rank, ranks = self.options.others.get("rank"), self.options.others.get("world_size")
+        rank = self.options.others.get("rank")
+        ranks = self.options.others.get("world_size")
         if not dist.is_initialized():
             if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
                 return
@@ -128,9 +130,11 @@ class ReplicaBuilder:
         if global_batch_size is not None:
             options["global_batch_size"] = global_batch_size
         sampler: Any = getattr(loader, "sampler", None)
-        seed, keeps_order = options.pop("seed"), False
+        seed = options.pop("seed")
+        keeps_order = False
         if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
-            keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
+            keeps_order = seed is None and sampler.shuffle
+            seed = sampler.seed if seed is None else seed
             loader = with_sampling(loader, batch_size=loader.batch_size, shuffle=sampler.shuffle)
         if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
             if generator_seed(loader) is not None:

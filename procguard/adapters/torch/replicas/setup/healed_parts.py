@@ -27,7 +27,10 @@ def register_parts(
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
     """
     manager.register_plain_part("model", partial(_load_model, model), partial(_model_state, model))
-    parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
+    parameters = list(model.parameters())
+    covered = ["model"]
+    named = []
+    seen = set[int]()
     for number, optimizer in enumerate(optimizers, 1):
         key = "optimizer" if number == 1 else f"optimizer {number}"
         save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))

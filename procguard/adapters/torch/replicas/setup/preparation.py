@@ -125,14 +125,16 @@ def prepare(
             or a running job.
         CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
-    passed, defaults = dict(locals()), prepare.__kwdefaults__ or {}
+    passed = dict(locals())
+    defaults = prepare.__kwdefaults__ or {}
     given = {name: passed[name] for name in defaults if passed[name] != defaults[name]}
     given.pop("scheduler_interval", None)
     load, save = (manager_arguments.pop(name, None) for name in ("load_state_dict", "state_dict"))
     builder = ReplicaBuilder(given | manager_arguments)
     for name in builder.options.data if loader is None else ():
         raise UsageError(f"{name} requires a loader; pass one, or accumulate with model.no_sync()")
-    models, optimizers = _as_list(model), _as_list(optimizer)
+    models = _as_list(model)
+    optimizers = _as_list(optimizer)
     device = _validate(models, optimizers)
     schedulers = _schedulers_for(optimizers, scheduler, scheduler_interval, has_loader=loader is not None)
     if len(optimizers) > 1 and builder.options.use_async_quorum:
@@ -213,7 +215,8 @@ def _schedulers_for(
 def _wrap_optimizers(
     manager: TrainingManager, optimizers: list[Any], schedulers: list[tuple[Any, str]], shared: PreparedStep
 ) -> list[PreparedOptimizer]:
-    discovered, wrapped = shared.discovered, []
+    discovered = shared.discovered
+    wrapped = []
     for index, (optimizer, (scheduler, interval)) in enumerate(zip(optimizers, schedulers, strict=True)):
         if scheduler is not None and not (interval == "manual" and discovered.acts_on_optimizer(scheduler)):
             manager.settings.add_scheduler(f"the scheduler of optimizer {index}", scheduler)

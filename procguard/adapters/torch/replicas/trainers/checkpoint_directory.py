@@ -65,7 +65,8 @@ def resume(manager: Manager, saved: dict[str, int]) -> None:
 
 def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:
     """Restore the step and the data position. Returns False if ProcGuard did not write the checkpoint."""
-    counters, position = target / MANAGER_FILE, target / DATA_FILE
+    counters = target / MANAGER_FILE
+    position = target / DATA_FILE
     if counters.exists():
         resume(manager, json.loads(counters.read_text()))
     loader.load_state_dict(json.loads(position.read_text()) if position.exists() else {})

@@ -33,7 +33,9 @@ class CheckpointWriter:
         *,
         all_ranks: bool = False,
     ) -> None:
-        self._manager, self._is_written, self._set_replica_rank = manager, is_written, set_replica_rank
+        self._manager = manager
+        self._is_written = is_written
+        self._set_replica_rank = set_replica_rank
         self.all_ranks = all_ranks
         self.clear()
 
@@ -49,7 +51,8 @@ class CheckpointWriter:
         ``self.pending`` must stay the same on all ranks, because it determines whether ``flush`` runs a
         collective. It is not cleared here, since some of the ranks may not have healed.
         """
-        self.requested, self._election = set(), None
+        self.requested = set()
+        self._election = None
 
     def is_true_on_all_ranks(self, value: bool) -> bool:
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)

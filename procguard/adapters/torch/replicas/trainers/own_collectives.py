@@ -31,7 +31,8 @@ class OwnCollectives:
     """Watches ``torch.distributed``, and a framework's ``methods``, which a replica of one rank has too."""
 
     def __init__(self, *methods: str) -> None:
-        self._methods, self._has_warned = methods, False
+        self._methods = methods
+        self._has_warned = False
 
     @contextmanager
     def watching(self, framework: Any, *, has_peers: bool) -> Iterator[None]:

@@ -63,7 +63,9 @@ class DuplicateData:
         if not manager.is_in_step() or manager.current_step().bit_count() != 1:
             return False
         if self._step != manager.steps_begun():
-            self._step, self._inputs, self._gradients = manager.steps_begun(), [], []
+            self._step = manager.steps_begun()
+            self._inputs = []
+            self._gradients = []
         return True
 
 

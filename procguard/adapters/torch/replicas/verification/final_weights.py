@@ -23,7 +23,8 @@ from procguard.arrays.dtensors import local
 
 SKETCH_BLOCK_NUMEL = 1 << 18
 SNAPSHOT_NUMEL = 8
-CALIBRATION_STEPS, LOAD_THRESHOLD_FACTOR = 3, 10.0
+CALIBRATION_STEPS = 3
+LOAD_THRESHOLD_FACTOR = 10.0
 """Detects a replica that loads a checkpoint after training, and therefore is not compared.
 
 The first steps measure the loop's usual change to the weights outside ``optimizer.step()``, such as clamping.
@@ -55,7 +56,8 @@ class FinalWeights:
         self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
         self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
-        self._usual_change, self._calibrations = (0, 0.0), 0
+        self._usual_change = (0, 0.0)
+        self._calibrations = 0
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -82,8 +84,10 @@ class FinalWeights:
             sketches = torch.stack([own, -own])
         if (extremes := allreduce_max(sketches.clone())) is None:
             return None
-        spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
-        errors, rounding = list[str](), list[str]()
+        spreads = extremes.sum(0).amax(1).tolist()
+        norms = extremes[0, :, 2].tolist()
+        errors = list[str]()
+        rounding = list[str]()
         for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
             if spread > 0:
                 (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
@@ -91,7 +95,8 @@ class FinalWeights:
             return Differences(errors, rounding)
         table = sketches.new_full((replicas, len(named), 3), -math.inf)
         table[replica_rank] = sketches[0]
-        gathered, tolerances = allreduce_max(table), [tolerance(each.dtype, steps) for each in named.values()]
+        gathered = allreduce_max(table)
+        tolerances = [tolerance(each.dtype, steps) for each in named.values()]
         return Differences(errors, rounding, () if gathered is None else outvoted_rows(gathered, tolerances))
 
     def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
@@ -116,7 +121,8 @@ class FinalWeights:
     def _change_since_step(self) -> tuple[int, float]:
         """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
         assert self._last_snapshot is not None
-        (changes, before), (present, now) = self._last_snapshot, self._snapshot()
+        (changes, before) = self._last_snapshot
+        (present, now) = self._snapshot()
         if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
             return present - changes, math.inf
         moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
@@ -136,7 +142,8 @@ def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int
     """``table`` has a row of sketches per replica, which is infinite if the replica is not compared."""
     is_compared = table.isfinite().flatten(1).all(1)
     median = table[is_compared].median(0).values
-    distances, limits = (table - median).abs().amax(2), table.new_tensor(tolerances) * median[:, 2]
+    distances = (table - median).abs().amax(2)
+    limits = table.new_tensor(tolerances) * median[:, 2]
     agrees = (distances <= AGREEMENT_FRACTION * limits).all(1)
     # Rows within half the tolerance of the median are within the tolerance of each other.
     differs = is_compared & (distances > limits / 2).any(1)

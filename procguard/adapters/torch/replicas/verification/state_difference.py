@@ -12,7 +12,8 @@ import torch
 from procguard.client.healing.state_tree import by_path
 
 KEYS_SHOWN_MAX = 4
-TOLERANCE_MIN, TOLERANCE_MAX = 1e-4, 2e-2
+TOLERANCE_MIN = 1e-4
+TOLERANCE_MAX = 2e-2
 _MISSING = object()
 
 
@@ -62,10 +63,13 @@ def compare(
 
     In each list of the result, the keys of non-tensor values come before the keys of tensors.
     """
-    ours, theirs = by_path(local_state), by_path(peer_state)
-    found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)
+    ours = by_path(local_state)
+    theirs = by_path(peer_state)
+    found = Difference([], [], [], [])
+    prefixes = tuple(f".{name}." for name in essential)
     for path in sorted(ours | theirs, key=lambda path: isinstance(ours.get(path), torch.Tensor)):
-        one, other = _comparable(ours.get(path, _MISSING)), _comparable(theirs.get(path, _MISSING))
+        one = _comparable(ours.get(path, _MISSING))
+        other = _comparable(theirs.get(path, _MISSING))
         if isinstance(one, (dict, list, tuple)) or isinstance(other, (dict, list, tuple)):
             continue
         if should_compare(path) and (distance := _distance(one, other, steps)):
@@ -104,9 +108,11 @@ def _distance(one: Any, other: Any, steps: int) -> float:
         return 0.0
     if not (one.is_floating_point() or one.is_complex()):
         return math.inf
-    limit, wide = tolerance(one.dtype, steps), torch.promote_types(one.dtype, torch.float32)
+    limit = tolerance(one.dtype, steps)
+    wide = torch.promote_types(one.dtype, torch.float32)
     if not torch.equal(one.isfinite(), other.isfinite()):
         return math.inf
     one, other = (each.to(wide).nan_to_num(0.0, 0.0, 0.0) for each in (one, other))
-    apart, size = float((one - other).norm()), float(other.norm())
+    apart = float((one - other).norm())
+    size = float(other.norm())
     return apart / (limit * size) if size else math.inf if apart else 0.0

@@ -52,9 +52,14 @@ class Verifier:
         optimizers: Sequence[Any],
         essential: Sequence[str],
     ) -> None:
-        self._manager, self._state, self._covers, self._check = manager, state, covers, check
-        self._final_weights, self._essential = FinalWeights(model, optimizers), essential
-        self._verified_at, self._error = 0, ""
+        self._manager = manager
+        self._state = state
+        self._covers = covers
+        self._check = check
+        self._final_weights = FinalWeights(model, optimizers)
+        self._essential = essential
+        self._verified_at = 0
+        self._error = ""
 
     def close(self) -> None:
         self._final_weights.close()

@@ -55,7 +55,9 @@ class DiscoveredState:
     def __init__(
         self, manager: TrainingManager, optimizers: Sequence[Any], managed_schedulers: Sequence[Any]
     ) -> None:
-        self._manager, self._optimizers, self._managed = manager, optimizers, managed_schedulers
+        self._manager = manager
+        self._optimizers = optimizers
+        self._managed = managed_schedulers
         self._loop = loop_of(manager)
         self._schedulers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._scalers: list[Any] = []
@@ -67,7 +69,8 @@ class DiscoveredState:
         self._needs_rollback = self._has_stepped = self._schedules_first = False
         self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
-        self._unexplained_lr_changes, self._search_threshold = 0, 1
+        self._unexplained_lr_changes = 0
+        self._search_threshold = 1
         manager.register_plain_part(STATE_DICT_KEY, self._load, self._state)
         manager.loop_state = self
 
@@ -76,7 +79,9 @@ class DiscoveredState:
         self._needs_rollback, self._snapshot = True, self._take_snapshot()
 
     def state_replaced(self) -> None:
-        self._snapshot, self._needs_rollback, self._scaler_snapshots = None, False, []
+        self._snapshot = None
+        self._needs_rollback = False
+        self._scaler_snapshots = []
         self._pending_states.clear()
 
     def before_step(self) -> None:
@@ -100,7 +105,8 @@ class DiscoveredState:
 
     def step_ended(self, *, committed: bool) -> None:
         """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""
-        self._has_stepped, self._needs_rollback = True, not committed
+        self._has_stepped = True
+        self._needs_rollback = not committed
         self._scaler_snapshots = [] if committed else [each.state_dict() for each in self._scalers]
         if committed and self._pending_states:
             self._search()
@@ -144,7 +150,9 @@ class DiscoveredState:
                 dist.broadcast(shared, 0)
                 values = shared.tolist()
             best, bad_epochs, cooldown, *rates = values
-            each.best, each.num_bad_epochs, each.cooldown_counter = best, int(bad_epochs), int(cooldown)
+            each.best = best
+            each.num_bad_epochs = int(bad_epochs)
+            each.cooldown_counter = int(cooldown)
             for group, rate in zip(groups, rates, strict=True):
                 restore_hyperparameters(group, {"lr": rate})
             internals.set_last_lr(each, [clone_state(group["lr"]) for group in groups])
@@ -226,7 +234,8 @@ class DiscoveredState:
                 self._schedulers[name] = each
                 if self._manager.has_checkpoints:
                     self._manager.settings.add_scheduler(f"the {name}", each)
-                self._unexplained_lr_changes, self._search_threshold = 0, 1
+                self._unexplained_lr_changes = 0
+                self._search_threshold = 1
                 if self._load_pending(name, each) and self._snapshot is not None:
                     self._snapshot.schedulers[name] = clone_state(each.state_dict())
                     # The new scheduler's constructor reset the learning rates, so restore them.
@@ -250,7 +259,8 @@ class DiscoveredState:
             id(part) for each in (*schedulers, *self._managed) for part in internals.nested_schedulers(each)
         }
         covered = inner | set(map(id, self._managed))
-        named, counts = {}, Counter[str]()
+        named = {}
+        counts = Counter[str]()
         for each in sorted((each for each in schedulers if id(each) not in covered), key=_sort_key):
             kind = f"{type(each).__name__} scheduler of optimizer {self._optimizer_index(each)}"
             counts[kind] += 1

@@ -48,7 +48,8 @@ class PreparedModel(DistributedDataParallel):
     ) -> None:
         super().__init__(manager, module, whole_replica=WholeReplicaOptions(local_group, overlaps))
         self.training = module.training
-        self._sampler, self._duplicates = sampler, duplicates
+        self._sampler = sampler
+        self._duplicates = duplicates
         # Require all replicas to use ``PreparedModel``, so that their gradient buckets have the same sizes.
         manager.require_alike("a model from prepare()")
 
@@ -117,7 +118,8 @@ class ModelCopy(nn.Module):
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
-        self.module, self.training = module, module.training
+        self.module = module
+        self.training = module.training
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.module(*args, **kwargs)
@@ -153,7 +155,8 @@ class PreparedOptimizer(Optimizer):
         shared: PreparedStep,
     ) -> None:
         super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
-        self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
+        self.scheduler = scheduler
+        self.scheduler_interval = scheduler_interval
         self._prepared_step = shared  # keeps the gradient hooks alive if the script drops the model wrapper
         self._last_scheduler_position = (-1, 0)
         """Used to detect a training loop that calls ``scheduler.step()`` although this wrapper does so."""
@@ -211,7 +214,8 @@ class PreparedOptimizer(Optimizer):
 
     def _misuse_message(self) -> str | None:
         position = self._scheduler_position()
-        sampler, models = self._prepared_step.sampler, self._prepared_step.models
+        sampler = self._prepared_step.sampler
+        models = self._prepared_step.models
         if position[0] == self._last_scheduler_position[0] and position != self._last_scheduler_position:
             return (
                 "scheduler.step() was called by the training loop, but optimizer.step() already advances the "

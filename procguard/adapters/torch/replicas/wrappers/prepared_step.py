@@ -37,7 +37,10 @@ class PreparedStep:
         discovered: DiscoveredState,
         duplicates: DuplicateData | None,
     ) -> None:
-        self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
+        self._manager = manager
+        self.models = models
+        self.sampler = sampler
+        self.discovered = discovered
         self.optimizers: list[Any] = []
         self._updates = Updates(optimizers)
         self._deferred: list[Callable[[], None]] | None = None
@@ -54,7 +57,8 @@ class PreparedStep:
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
         """Handle one optimizer's ``step`` call. ``update`` applies its weight update."""
-        manager, index = self._manager, self.optimizers.index(optimizer)
+        manager = self._manager
+        index = self.optimizers.index(optimizer)
         if not self.has_updates:
             self.discovered.before_update()
         is_last = self._updates.record_step(index)
@@ -93,8 +97,11 @@ class PreparedStep:
         self._updates.end(committed=False)
 
     def _commit(self, *updates: Callable[[], None]) -> bool:
-        manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
-        epoch, committed = 0 if sampler is None else sampler.epoch, False
+        manager = self._manager
+        sampler = self.sampler
+        stepped = list(self._updates.counts)
+        epoch = 0 if sampler is None else sampler.epoch
+        committed = False
         try:
             self.discovered.sync_plateau_schedulers()
             if self._duplicates is not None:

@@ -62,7 +62,8 @@ class Updates:
         # Roll back in reverse order, because optimizers may share parameters.
         for index in () if committed else reversed(self._backups):
             self._backups[index].restore()
-        self.counts, self._backups = Counter(), {}
+        self.counts = Counter()
+        self._backups = {}
 
 
 def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:

@@ -24,8 +24,11 @@ from procguard.adapters.torch.state.objects import is_array, members_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import SCALARS
 
-LEAVES_MAX, CHECKSUMS_MAX, NESTING_MAX = 1024, 16, 4
-INDICES_MAX, SELECTED_ROWS = 1 << 16, 16
+LEAVES_MAX = 1024
+CHECKSUMS_MAX = 16
+NESTING_MAX = 4
+INDICES_MAX = 1 << 16
+SELECTED_ROWS = 16
 
 
 def checksums_of(batch: Any) -> list[int]:
@@ -96,7 +99,8 @@ def is_reproduced(saved: list[int], load: Callable[[int], list[int]], workers: i
     """Return whether ``load``, given a number of workers, has the saved checksums. None if unknown."""
     if load(min(workers, 1)) == saved:  # one worker starts faster, and rarely loads anything else
         return True
-    first, second = load(workers), load(workers)
+    first = load(workers)
+    second = load(workers)
     if not len(saved) == len(first) == len(second):
         return None
     # What differs between two attempts draws from a source that no snapshot holds, and proves nothing.

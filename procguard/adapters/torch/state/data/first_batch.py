@@ -55,7 +55,8 @@ class FirstBatch:
         if record is not None:
             with suppress(Exception):
                 record["checksums"] = contents.checksums_of(batch)
-                self._loaded, self._is_of_this_pass = record, True
+                self._loaded = record
+                self._is_of_this_pass = True
 
     def save(
         self, stored: Callable[[RandomState], RandomState], *, is_in_pass: bool
@@ -90,14 +91,16 @@ class FirstBatch:
             findings.data_compared(False)
         elif is_same:
             findings.data_compared(True)
-            self._loaded, self._is_of_this_pass = saved, saved["selection"] is None
+            self._loaded = saved
+            self._is_of_this_pass = saved["selection"] is None
 
     def _load(self, loader: DataLoader[Any], saved: FirstBatchRecord, workers: int) -> list[int]:
         with rng.preserved(self.generators):
             return _load_in_worker(loader, saved, workers) if workers else self._load_here(loader, saved)
 
     def _load_here(self, loader: DataLoader[Any], saved: FirstBatchRecord) -> list[int]:
-        attributes, before = self._attributes, self._dataset_state()
+        attributes = self._attributes
+        before = self._dataset_state()
         assert saved["state"] is not None
         try:
             attributes.apply(saved["state"]["attributes"])

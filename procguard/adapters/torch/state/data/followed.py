@@ -57,7 +57,9 @@ class Batches:
         request: Callable[[Batches], Any],
         on_drop: Callable[[], None],
     ) -> None:
-        self.owner, self.state, self._request = owner, state, request
+        self.owner = owner
+        self.state = state
+        self._request = request
         self.held = deque[Any]()
         """The batches that have been fetched, and that the script has not received."""
         state.get_iterator = weakref.ref(self, lambda _: on_drop())
@@ -90,7 +92,8 @@ class FollowedLoader:
     """
 
     def __init__(self, loader: Any, generators: Sequence[Any], report_progress: Callable[[], None]) -> None:
-        self.loader, self.iterate = loader, own_iteration(loader)
+        self.loader = loader
+        self.iterate = own_iteration(loader)
         self.latest: Pass | None = None
         self.length: int | None = None
         self.trained: list[int] = []
@@ -177,10 +180,15 @@ class FollowedLoader:
         """
         self.latest = state = batches.state
         position = _position_in(saved)
-        state.number, state.serial, state.offset = saved["number"], saved["serial"], saved["offset"]
-        state.is_inner, state.is_exhausted = saved["is_inner"], saved["is_exhausted"]
-        state.fetched, state.untrained = position["batches"], saved["untrained"]
-        self.trained, self._random = list(saved["trained"]), dict(saved["random"])
+        state.number = saved["number"]
+        state.serial = saved["serial"]
+        state.offset = saved["offset"]
+        state.is_inner = saved["is_inner"]
+        state.is_exhausted = saved["is_exhausted"]
+        state.fetched = position["batches"]
+        state.untrained = saved["untrained"]
+        self.trained = list(saved["trained"])
+        self._random = dict(saved["random"])
         state.has_trained = state.number in self.trained
         position["batches"] += state.is_exhausted
         self._first_checksums = []
@@ -201,11 +209,13 @@ class FollowedLoader:
         is_comparable = is_current and position["is_exact"] and not position["loaders"]
         if is_comparable and saved["first_checksums"] and self._first_checksums:
             findings.data_compared(saved["first_checksums"] == self._first_checksums)
-        batches.held, self.length = deque(latest), self.measure()
+        batches.held = deque(latest)
+        self.length = self.measure()
 
     def restore_attributes(self, saved: FollowedRecord) -> None:
         """Restore the dataset, the sampler and the wrappers without reading any data."""
-        position, layers = _position_in(saved), self._position.layers
+        position = _position_in(saved)
+        layers = self._position.layers
         if position["is_exact"]:
             records = [record for record in position["loaders"] if not record.get("has_ended")]
             for tracker, record in zip(layers.trackers.values(), records, strict=False):

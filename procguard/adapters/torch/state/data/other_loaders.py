@@ -42,7 +42,8 @@ class OtherLoaders:
         OtherLoaders.current = self
 
     def before_pass(self, loader: DataLoader[Any]) -> None:
-        name, tracker = f"{type(loader.dataset).__name__} {loader.batch_size}", tracker_of(loader)
+        name = f"{type(loader.dataset).__name__} {loader.batch_size}"
+        tracker = tracker_of(loader)
         with suppress(TypeError):
             name += f" {len(loader)}"
         if tracker in (trackers := self._trackers.setdefault(name, [])):
@@ -53,7 +54,8 @@ class OtherLoaders:
         # With the same total, the script has repeated every pass, such as Lightning's sanity check.
         if record and record["total"] != tracker.total:
             tracker.rewind()
-            tracker.resume, tracker.total = record, record["total"]
+            tracker.resume = record
+            tracker.total = record["total"]
             self._reused.add(name)
             if record["workers"] and record["workers"]["are_lost"]:
                 _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
@@ -72,7 +74,8 @@ class OtherLoaders:
         return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
 
     def load(self, record: OtherLoadersRecord) -> None:
-        self._trackers, self._reused = {}, set(record["reused"])
+        self._trackers = {}
+        self._reused = set(record["reused"])
         self._pending = {name: list(each) for name, each in record["loaders"].items()}
 
 

@@ -10,7 +10,8 @@ import torch.distributed as dist
 
 from procguard.system.text import format_duration
 
-FIRST_LINE_S, LINE_INTERVAL_S = 5.0, 30.0
+FIRST_LINE_S = 5.0
+LINE_INTERVAL_S = 30.0
 
 _log = logging.getLogger(__name__)
 
@@ -19,7 +20,8 @@ class ReplayProgress:
     """``report`` tells the launcher that this rank does not hang."""
 
     def __init__(self, total: int, report: Callable[[], None]) -> None:
-        self._total, self._report = total, report
+        self._total = total
+        self._report = report
         self._began_at = time.monotonic()
         self._line_at = self._began_at + FIRST_LINE_S
 

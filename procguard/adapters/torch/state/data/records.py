@@ -231,7 +231,8 @@ def new_pass(start: RandomState) -> PassRecord:
 
 def without_placeholders(record: LoaderRecord) -> LoaderRecord:
     """Return a record with which a resume loads each batch since the origin."""
-    current, workers = record["current_pass"], record["workers"]
+    current = record["current_pass"]
+    workers = record["workers"]
     if current is None:
         return record
     # A stream has the states from the start of its pass.

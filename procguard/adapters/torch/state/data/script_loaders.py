@@ -63,8 +63,11 @@ class ScriptLoaders:
     ) -> None:
         self.followed: list[FollowedLoader] = []
         self.saved: ScriptLoadersRecord | None = None
-        self._loop, self._ranks, self._generators = loop, ranks, generators
-        self._report_progress, self._thread = report_progress, threading.get_ident()
+        self._loop = loop
+        self._ranks = ranks
+        self._generators = generators
+        self._report_progress = report_progress
+        self._thread = threading.get_ident()
         self._others = OtherLoaders()
         self._permanent: int | None = None
         """How many loaders were added before this epoch. None between two epochs."""
@@ -74,7 +77,9 @@ class ScriptLoaders:
         self._resumed: tuple[Pass, int] | None = None
         self._unclaimed: dict[FollowedLoader, Batches] = {}
         """The restored passes that the script will begin inside the loop's body."""
-        self._serial, self._batches_per_step, self._was_left = 0, 1, False
+        self._serial = 0
+        self._batches_per_step = 1
+        self._was_left = False
 
     def add(self, loader: Any) -> None:
         """A loader that is added during an epoch is dropped at the end of that epoch."""
@@ -83,7 +88,8 @@ class ScriptLoaders:
             intercept(loader, partial(self._begin_pass, each))
 
     def begin_epoch(self) -> None:
-        self._permanent, self._by_first_request = len(self.followed), []
+        self._permanent = len(self.followed)
+        self._by_first_request = []
         for each in self.followed:
             each.trained = []
             if (state := each.latest) is not None:
@@ -108,13 +114,15 @@ class ScriptLoaders:
 
     def close(self) -> None:
         self._drop_from(0)
-        self._unclaimed, self._training = {}, None
+        self._unclaimed = {}
+        self._training = None
 
     def _drop_from(self, index: int) -> None:
         for each in self.followed[index:]:
             release(each.loader)
             each.latest = None
-        self.followed, self._by_first_request = self.followed[:index], []
+        self.followed = self.followed[:index]
+        self._by_first_request = []
 
     # --- following ----------------------------------------------------------------------------------
 
@@ -123,7 +131,8 @@ class ScriptLoaders:
         if (leader := self._leader()) is not None and (state := leader.latest) is not None:
             if not state.has_trained and state.number not in leader.trained:
                 leader.trained.append(state.number)
-            state.has_trained, state.is_evaluation = True, False
+            state.has_trained = True
+            state.is_evaluation = False
             self._batches_per_step = max(1, state.untrained)
 
     def _dropped(self) -> None:
@@ -142,7 +151,8 @@ class ScriptLoaders:
         if threading.get_ident() != self._thread:
             return owner.iterate()
         self._loop.poll_updates()
-        previous, leader = owner.latest, self._leader()
+        previous = owner.latest
+        leader = self._leader()
         if (restored := self._unclaimed.pop(owner, None)) is not None and leader is not None:
             return restored
         has_trained = previous is not None and previous.has_trained
@@ -155,7 +165,8 @@ class ScriptLoaders:
         state = Pass(previous.number + 1 if previous else 1, self._serial, leader not in (None, owner))
         if previous and previous.is_exhausted and sys.exc_info()[0] is StopIteration:
             # A loop that restarts its iterator in an ``except`` block could not skip an empty pass.
-            state.number, state.offset = previous.number, previous.offset + previous.fetched
+            state.number = previous.number
+            state.offset = previous.offset + previous.fetched
         elif owner.length and not state.is_inner and any(each.trained for each in self.followed):
             # One rank may only look at a batch. But a generator that cycles through a loader must end every
             # step, because the ranks' passes may end at different ones.
@@ -167,7 +178,8 @@ class ScriptLoaders:
         return batches
 
     def _request(self, batches: Batches) -> Any:
-        owner, state = batches.owner, batches.state
+        owner = batches.owner
+        state = batches.state
         if state is not owner.latest or threading.get_ident() != self._thread:
             if batches.source is None:
                 batches.source = owner.iterate()
@@ -203,7 +215,8 @@ class ScriptLoaders:
 
         The exception is a pass that is empty anyway, since other ranks' passes may not be.
         """
-        owner, state = batches.owner, batches.state
+        owner = batches.owner
+        state = batches.state
         self._mark_as_trained()
         if self._is_partner_at_end(state) or (owner.is_stateful and state.fetched == owner.length):
             return
@@ -262,7 +275,8 @@ class ScriptLoaders:
         if index >= len(saved["loaders"]) or (record := saved["loaders"][index]) is None:
             return
         if index == saved["leader"] and state.number >= record["number"]:
-            self._resumed, self._by_first_request = (state, self.first_batch), []
+            self._resumed = (state, self.first_batch)
+            self._by_first_request = []
             self.return_to_position()
             _mention_restarted_index(state, self._resumed[1])
         elif state.number in record["trained"]:
@@ -282,7 +296,8 @@ class ScriptLoaders:
                     self._return(owner, record)
                 elif record is not None:
                     owner.restore_attributes(record)
-        self.saved, self._batches_per_step = None, saved["batches_per_step"]
+        self.saved = None
+        self._batches_per_step = saved["batches_per_step"]
 
     def _return(self, owner: FollowedLoader, record: FollowedRecord) -> None:
         batches = owner.latest.get_iterator() if owner.latest else None

@@ -14,7 +14,8 @@ from procguard.adapters.torch.state.data import stream_variables
 from procguard.adapters.torch.state.graph import Node, ObjectGraph
 from procguard.adapters.torch.state.values import SCALARS
 
-ITEMS_MAX, LITERAL_CHARS_MAX = 16, 200
+ITEMS_MAX = 16
+LITERAL_CHARS_MAX = 200
 Description = dict[str, dict[str, str]]
 """Each object's members as Python literals. A value that is too complex for one is an empty string."""
 
@@ -23,11 +24,13 @@ class Start:
     """A stream as it was before its iteration began."""
 
     def __init__(self, attributes: Attributes) -> None:
-        self._attributes, self._rng = attributes, rng.generator_state()
+        self._attributes = attributes
+        self._rng = rng.generator_state()
         self._record = attributes.capture(lambda node, *_: node.is_data, declared=False)
         self._members = [(owner, objects.members_of(owner)) for _, owner in _owners(attributes.graph)]
         self._undo = stream_variables.backup(owner for owner, _ in self._members)
-        self._dataset, self._declared = attributes.graph.object_at("dataset"), None
+        self._dataset = attributes.graph.object_at("dataset")
+        self._declared = None
         with suppress(Exception), rng.preserved():
             if objects.has_state_dict(self._dataset):
                 self._declared = deepcopy(self._dataset.state_dict())
@@ -64,7 +67,8 @@ def remove_traces_of_load(graph: ObjectGraph, before: Description, original: Des
     Many streams, including Hugging Face's, keep the loaded position, and would begin each later pass there.
     """
     for path, members in describe(graph).items():
-        owner, wanted = graph.object_at(path), original[path]
+        owner = graph.object_at(path)
+        wanted = original[path]
         for key, literal in members.items():
             if literal in (before[path].get(key), wanted.get(key)):
                 continue

@@ -23,7 +23,8 @@ from procguard.adapters.torch.internals.references import consulted_names, refer
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.values import SCALARS
 
-OBJECTS_MAX, ITEMS_MAX = 20_000, 256
+OBJECTS_MAX = 20_000
+ITEMS_MAX = 256
 _MUTABLE = (list, deque, set, dict)
 _LEAVES = (type, ModuleType, CodeType, FrameType, logging.Logger, torch.Tensor, torch.nn.Module)
 
@@ -77,7 +78,8 @@ def backup(roots: Iterable[Any]) -> list[Callable[[], object]]:
 
 
 def _variables(roots: Iterable[Any]) -> Iterator[Variable]:
-    pending, seen = deque(roots), dict[int, Any]()
+    pending = deque(roots)
+    seen = dict[int, Any]()
     while pending and len(seen) < OBJECTS_MAX:
         value = pending.popleft()
         if id(value) in seen or type(value) in SCALARS or issubclass(type(value), _LEAVES):
@@ -113,7 +115,8 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
 
 
 def _shared_variables(function: FunctionType) -> Iterator[Variable]:
-    code, namespace = function.__code__, function.__globals__
+    code = function.__code__
+    namespace = function.__globals__
     scopes = dict.fromkeys(consulted_names(code), Scope.SHARED)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         for value in referents(cell):

@@ -22,9 +22,11 @@ from procguard.adapters.torch.state.data.records import Bookmark, RandomState
 from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.object_values import ObjectEncoder, decoded
 
-CHECKED_SAMPLES, CHECKED_BATCHES_MIN = 32, 2
+CHECKED_SAMPLES = 32
+CHECKED_BATCHES_MIN = 2
 INTERVAL_BATCHES = 16
-OVERHEAD, FREE_COST_S = 0.005, 0.02
+OVERHEAD = 0.005
+FREE_COST_S = 0.02
 """Bookmarks that cost more than ``FREE_COST_S`` are spaced out, to take this fraction of the time."""
 REPLY_S = 0.5
 
@@ -78,8 +80,11 @@ class StreamReader:
         shares_rng: bool,
         is_resuming: bool,
     ) -> None:
-        self._dataset, self._open_fetcher, self._attributes = dataset, open_fetcher, attributes
-        self._read_random, self._shares_rng = read_random, shares_rng
+        self._dataset = dataset
+        self._open_fetcher = open_fetcher
+        self._attributes = attributes
+        self._read_random = read_random
+        self._shares_rng = shares_rng
         self._start = stream_members.Start(attributes) if is_resuming else None
         self._iterator, self._fetch = open_fetcher()
         self._batches = 0
@@ -88,7 +93,8 @@ class StreamReader:
         self._seeking: Iterator[SeekReply] | None = None
         self.new_bookmark: Bookmark | None = None
         self._unfinished: Bookmark | None = None
-        self._due_at, self._cost_s = 0.0 if self._owners() else inf, 0.0
+        self._due_at = 0.0 if self._owners() else inf
+        self._cost_s = 0.0
 
     def _owners(self) -> dict[str, Any]:
         """As in torchdata, the dataset, its iterator or both may hold the state."""
@@ -129,7 +135,8 @@ class StreamReader:
         try:
             work()
         except Exception:  # noqa: BLE001  # the script itself may never call ``state_dict``
-            self._unfinished, self._due_at = None, inf
+            self._unfinished = None
+            self._due_at = inf
         self._cost_s += time.thread_time() - began_at
 
     def _begin_bookmark(self) -> None:
@@ -148,7 +155,8 @@ class StreamReader:
         )
 
     def _extend_bookmark(self, batch: Any, batch_size: int) -> None:
-        bookmark, checksums = self._unfinished, checksums_of(batch)
+        bookmark = self._unfinished
+        checksums = checksums_of(batch)
         assert bookmark is not None
         if not checksums:
             raise ValueError("nothing in the batch can be compared")
@@ -157,7 +165,8 @@ class StreamReader:
         bookmark["checksums"].append(checksums)
         if len(bookmark["checksums"]) >= max(CHECKED_BATCHES_MIN, ceil(CHECKED_SAMPLES / batch_size)):
             bookmark["variables"] = sorted(self._variables().difference(self._constants or ()))
-            self.new_bookmark, self._unfinished = bookmark, None
+            self.new_bookmark = bookmark
+            self._unfinished = None
             self._due_at = time.monotonic() + (self._cost_s - FREE_COST_S) / OVERHEAD
 
     # --- resuming -----------------------------------------------------------------------------------
@@ -171,7 +180,8 @@ class StreamReader:
         return reply
 
     def _seek(self, request: Seek) -> Iterator[SeekReply]:
-        final, first_rng = SeekReply(request.batches, is_done=True), rng.generator_state()
+        final = SeekReply(request.batches, is_done=True)
+        first_rng = rng.generator_state()
         with suppress(StopIteration):  # the stream has become shorter, which the caller's checks report
             for _ in range(request.head):
                 final.head.append(self._next(request.index))
@@ -196,14 +206,17 @@ class StreamReader:
     def _rewind(self) -> None:
         assert self._start is not None
         # A generator's ``finally`` block may change the dataset, so it runs first.
-        self._iterator, self._fetch, self._batches = None, lambda index: None, 0
+        self._iterator = None
+        self._fetch = lambda index: None
+        self._batches = 0
         self._constants = None
         self._start.restore()
 
     def _try_bookmark(self, bookmark: Bookmark, index: Any) -> str:
         """Return what is wrong with the stream's state, or an empty string."""
         self._rewind()
-        graph, states = self._attributes.graph, decoded(bookmark["states"])
+        graph = self._attributes.graph
+        states = decoded(bookmark["states"])
         self._attributes.apply(bookmark["random"]["attributes"], marks=False)
         before = stream_members.describe(graph)
         if "dataset" in states:
@@ -211,7 +224,8 @@ class StreamReader:
         self._iterator, self._fetch = self._open_fetcher()
         if "iterator" in states:
             self._iterator.load_state_dict(states["iterator"])
-        self._batches, rng_states = bookmark["batch"], [bookmark["random"]["rng"], *bookmark["later_rng"]]
+        self._batches = bookmark["batch"]
+        rng_states = [bookmark["random"]["rng"], *bookmark["later_rng"]]
         for number, expected in enumerate(bookmark["checksums"]):
             if number < len(rng_states):
                 rng.restore_generators(rng_states[number], 0)

@@ -91,7 +91,8 @@ class LoaderTracker:
         self._reload: ReloadRecord | None = None
         self.resume: LoaderRecord | None = None
         self.loads_iterated = False
-        self.total, self.check = 0, [0, 0]
+        self.total = 0
+        self.check = [0, 0]
         self._initial_order = self.attributes.capture(_is_order, declared=False)
         self._rng = rng.FrequentReader()
         self._workers = WorkerLog(is_persistent=bool(loader.persistent_workers and loader.num_workers))
@@ -101,7 +102,8 @@ class LoaderTracker:
         self._yielded = self._drawn = self._placeholders = 0
         self._replayed: PassRecord | None = None
         self._draws: dict[int, RandomState] = {}
-        self.is_seekable, self._readers = loaders.is_seekable(loader), loader.num_workers or 1
+        self.is_seekable = loaders.is_seekable(loader)
+        self._readers = loader.num_workers or 1
         self.must_seek = self.has_used_bookmark = False
         self.head: list[Any] = []
         self.report_progress: Callable[[], None] = lambda: None
@@ -134,7 +136,9 @@ class LoaderTracker:
 
     def reopen(self, taken: int) -> None:
         """Make the running iterator begin the pass that a replay expects, after ``taken`` batches."""
-        iterator, loader, first_tensor = self.iterator(), self.loader(), self._first_tensor
+        iterator = self.iterator()
+        loader = self.loader()
+        first_tensor = self._first_tensor
         loaders.reopen(iterator, self._twin if loader is None else loader)
         if list(islice(iterator, taken)):
             self._first_tensor = first_tensor  # the wrappers have got that batch, not its repetition
@@ -156,7 +160,8 @@ class LoaderTracker:
 
     def before_iterator(self, loader: DataLoader[Any]) -> Worker:
         """Restore the dataset, of which the workers will get a copy. Returns the code that runs in them."""
-        resume, workers = self.resume, self._workers
+        resume = self.resume
+        workers = self._workers
         saved = None if resume is None else resume["workers"]
         current = None if resume is None else resume["current_pass"]
         if current is not None:
@@ -211,12 +216,16 @@ class LoaderTracker:
         if replayed is not None:
             self._restore(replayed["start"])
         self.first_batch.begin_pass(is_replayed=replayed is not None)
-        self._start, self._draws = self._whole_state(), {}
-        self._yielded, self._drawn, self.check = 0, 0, [0, 0]
+        self._start = self._whole_state()
+        self._draws = {}
+        self._yielded = 0
+        self._drawn = 0
+        self.check = [0, 0]
         self._placeholders = 0 if replayed is None else replayed["placeholders"]
         stream = None if replayed is None else replayed.get("stream")
         self._stream = StreamLog(self._readers, self._history, stream)
-        self.must_seek, self.has_used_bookmark = self.is_seekable and stream is not None, False
+        self.must_seek = self.is_seekable and stream is not None
+        self.has_used_bookmark = False
         self._reload = None if replayed is None else replayed.get("reload")
         turns = None if replayed is None else replayed.get("turns")
         # Turns restart the checksum, so a pass that was saved without them continues without them.

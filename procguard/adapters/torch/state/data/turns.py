@@ -17,7 +17,8 @@ from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.data.records import Turn, TurnsRecord
 
 TURNS_MAX = 256
-RUN_HEAD, RUN_TAIL = 2, 4
+RUN_HEAD = 2
+RUN_TAIL = 4
 """Of consecutive calls that all draw random numbers, only this many first and last ones are kept."""
 
 Numbers = dict[tuple[str, str], Any]

@@ -16,7 +16,9 @@ class WorkerLog:
     """What the main process knows about a loader's workers."""
 
     def __init__(self, *, is_persistent: bool) -> None:
-        self.is_persistent, self.is_idle, self.are_lost = is_persistent, True, False
+        self.is_persistent = is_persistent
+        self.is_idle = True
+        self.are_lost = False
         self.base_seed = 0
         self.dataset: AttributesRecord | None = None
         self._first: dict[int, RandomState] = {}
@@ -25,12 +27,14 @@ class WorkerLog:
 
     def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, shares_stream: bool) -> None:
         if saved is not None:
-            self._first, self.are_lost = saved["states"], saved["are_lost"]
+            self._first = saved["states"]
+            self.are_lost = saved["are_lost"]
         else:
             self._first = self.states_before(yielded) if self.is_persistent else {}
             # Timing decides how far several workers have read a stream whose pass was left early.
             self.are_lost = shares_stream and self.is_persistent and not self.is_idle
-        self._recent, self.is_idle = {}, False
+        self._recent = {}
+        self.is_idle = False
 
     def record_discarded(self, sent: WorkerState) -> None:
         """Call after ``begin_pass``, for each batch of the previous pass that was never delivered."""

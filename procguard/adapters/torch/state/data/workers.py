@@ -47,15 +47,19 @@ class Worker:
     def __init__(
         self, loader: DataLoader[Any], states: dict[int, RandomState], *, seeks: bool = False
     ) -> None:
-        self._is_seekable, self._seeks = loaders.is_seekable(loader), seeks
+        self._is_seekable = loaders.is_seekable(loader)
+        self._seeks = seeks
         self._is_stream = isinstance(loader.dataset, IterableDataset)
-        self._initialize, self._collate, self._states = loader.worker_init_fn, loader.collate_fn, states
+        self._initialize = loader.worker_init_fn
+        self._collate = loader.collate_fn
+        self._states = states
 
     def initialize(self, worker: int) -> None:
         if self._initialize is not None:
             self._initialize(worker)
         self._attributes = loader_attributes(getattr(get_worker_info(), "dataset", None), self._collate)
-        self._worker, self._rng = worker, rng.FrequentReader()
+        self._worker = worker
+        self._rng = rng.FrequentReader()
         self._changes = None if self._is_stream else WorkerChanges(self._attributes)
         if state := self._states.get(worker):
             self._attributes.apply(

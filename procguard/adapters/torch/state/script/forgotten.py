@@ -30,8 +30,12 @@ from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import local
 from procguard.system.logs import once_per_console
 
-DEPTH_MAX, ITEMS_MAX, SEARCHED_MAX, TENSORS_MAX = 3, 256, 5_000, 8
-SAVED_MAX, SAVED_ITEMS_MAX = 500_000, 20_000
+DEPTH_MAX = 3
+ITEMS_MAX = 256
+SEARCHED_MAX = 5_000
+TENSORS_MAX = 8
+SAVED_MAX = 500_000
+SAVED_ITEMS_MAX = 20_000
 _OPAQUE = (type, ModuleType, FrameType, logging.Logger, torch.Tensor)
 
 _log = logging.getLogger(__name__)
@@ -50,7 +54,8 @@ class ForgottenState:
     """``given`` has the objects that are saved. Whatever they hold counts as saved too."""
 
     def __init__(self, model: nn.Module, given: list[Any]) -> None:
-        self._model, self._given = model, given
+        self._model = model
+        self._given = given
         self._steps = self._epochs = 0
         self._suspects: dict[str, _Suspect] = {}
         self._named: set[str] = set()

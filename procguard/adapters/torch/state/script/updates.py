@@ -22,7 +22,8 @@ class Updates:
     record_type = GradientsRecord
 
     def __init__(self, optimizers: Sequence[Any], on_update: Callable[[], None]) -> None:
-        self.optimizers, self._on_update = optimizers, on_update
+        self.optimizers = optimizers
+        self._on_update = on_update
         self._indices = WeakKeyDictionary[Any, list[int]]()
         self._stepped: set[int] = set()
         self._is_between_epochs = False

@@ -65,7 +65,8 @@ class Variables:
     """``others`` are saved elsewhere, so a value that refers to one of them keeps only the reference."""
 
     def __init__(self, name: str, value: Any, others: Sequence[Any]) -> None:
-        self._name, self._content = f"state[{name!r}]", _content_of(value)
+        self._name = f"state[{name!r}]"
+        self._content = _content_of(value)
         self._graph = ObjectGraph({}, excluded=[each for each in others if not is_plain(each)])
         keys = self._content if isinstance(self._content, dict) else ()
         self._initial_names = [key for key in keys if isinstance(key, str)]
@@ -88,7 +89,8 @@ class Variables:
     def load(self, record: Any) -> None:
         if not (isinstance(record, dict) and _NAMES_KEY in record):  # an earlier script's ``state_dict()``
             record = {"content": record, _NAMES_KEY: []}
-        live, decoder = self._content, ObjectDecoder(self._graph)
+        live = self._content
+        decoder = ObjectDecoder(self._graph)
         saved = decoder.declared(self._name, record["content"], live)
         if isinstance(live, dict) and isinstance(saved, dict):
             added_by_edit = set(self._initial_names) - set(record[_NAMES_KEY])

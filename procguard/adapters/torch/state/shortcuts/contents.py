@@ -12,7 +12,8 @@ class Contents:
     """The keys and values that some containers hold now. It keeps them alive, and ignores what is in them."""
 
     def __init__(self, containers: list[Any]) -> None:
-        self._containers, self._lengths = containers, list(map(len, containers))
+        self._containers = containers
+        self._lengths = list(map(len, containers))
         self._filled = list(filter(None, containers))
         self._filled += [each.values() for each in self._filled if isinstance(each, dict)]
         self._items = list(chain.from_iterable(self._filled))

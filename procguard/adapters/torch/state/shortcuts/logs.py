@@ -25,13 +25,15 @@ def is_log(value: list[Any]) -> bool:
 
 def pack(entries: list[Any], encode: Callable[[Any], Any]) -> dict[str, Any]:
     """``encode`` converts the entries that MessagePack would not restore exactly."""
-    blocks, others = list[bytes](), {}
+    blocks = list[bytes]()
+    others = {}
     for start in range(0, len(entries), BLOCK_ENTRIES):
         block = entries[start : start + BLOCK_ENTRIES]
         if (packed := _packed(block)) is None:
             for index, each in enumerate(block):
                 if _packed([each]) is None:
-                    others[start + index], block[index] = encode(each), {}
+                    others[start + index] = encode(each)
+                    block[index] = {}
         blocks.append(packed or msgspec.msgpack.encode(block))
     content = bytearray().join([_ARRAY_TAG, len(blocks).to_bytes(4, "big"), *blocks])
     return {TYPE_KEY: TAG, "blocks": np.frombuffer(content, np.uint8), "others": others}

@@ -80,7 +80,8 @@ class ModuleTree:
         return chain.from_iterable(map(internals.registries_of, self._modules))
 
     def _has_stock_methods(self) -> bool:
-        classes, attributes = set(self._classes), list(map(vars, self._modules))
+        classes = set(self._classes)
+        attributes = list(map(vars, self._modules))
         return all(
             all(getattr(each, name) is method for each in classes)
             and not any(map(contains, attributes, repeat(name)))

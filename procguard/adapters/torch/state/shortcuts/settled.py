@@ -20,7 +20,8 @@ BLOCK_MODULES = 32
 ITEMS_MAX = 1024
 PAUSE_MAX = 256
 """The most comparisons for which a block that keeps changing is not recorded."""
-_MUTABLE, _IMMUTABLE = (dict, OrderedDict, list, set), (tuple, frozenset, torch.Size)
+_MUTABLE = (dict, OrderedDict, list, set)
+_IMMUTABLE = (tuple, frozenset, torch.Size)
 
 
 class SettledModules:
@@ -42,7 +43,8 @@ class SettledModules:
 
 class _Block:
     def __init__(self, graph: ObjectGraph, nodes: list[Node]) -> None:
-        self._graph, self._nodes = graph, nodes
+        self._graph = graph
+        self._nodes = nodes
         self._contents: Contents | None = None
         self._modules: list[nn.Module] = []
         self._attributes: list[dict[str, Any]] = []
@@ -54,7 +56,9 @@ class _Block:
             if self._contents.are_unchanged() and are_same(map(vars, self._modules), self._attributes):
                 self._next_pause = 0
                 return self._uncovered
-            self._contents, self._modules, self._attributes = None, [], []
+            self._contents = None
+            self._modules = []
+            self._attributes = []
             self._pause, self._next_pause = self._next_pause, min(PAUSE_MAX, 4 * self._next_pause or 4)
         if self._pause:
             self._pause -= 1
@@ -71,11 +75,13 @@ class _Block:
                 containers += own
             else:
                 self._uncovered.append(node)
-        self._attributes, self._contents = list(map(vars, self._modules)), Contents(containers)
+        self._attributes = list(map(vars, self._modules))
+        self._contents = Contents(containers)
 
     def _containers_of(self, module: nn.Module) -> list[Any]:
         """Return the containers whose items decide all of a module's members, if there are such."""
-        children, unsaved = internals.children_of(module), internals.non_persistent_names_of(module)
+        children = internals.children_of(module)
+        unsaved = internals.non_persistent_names_of(module)
         has_tensors = unsaved or any(isinstance(each, torch.Tensor) for each in vars(module).values())
         if has_tensors or not isinstance(children, dict):
             return []
