@@ -301,7 +301,9 @@ def reexport(module_name: str, targets: tuple[str, ...]) -> None:
     """Add the public names of ``targets`` to a module, and then its old names."""
     for target in reversed(targets):
         contents = vars(import_module(f"procguard.{target}"))
-        vars(sys.modules[module_name]).update({key: each for key, each in contents.items() if key[0] != "_"})
+        vars(sys.modules[module_name]).update(
+            {key: value for key, value in contents.items() if key[0] != "_"}
+        )
     keep_old_names(module_name)
 
 
@@ -309,7 +311,7 @@ def _link_methods(base: Any, old: str, new: str) -> None:
     """Give a method two names, so that a subclass that overrides either one overrides both."""
 
     def link(cls: type) -> None:
-        members = next(vars(each) for each in cls.__mro__ if old in vars(each) or new in vars(each))
+        members = next(vars(base) for base in cls.__mro__ if old in vars(base) or new in vars(base))
         if old not in members:
             setattr(cls, old, _with_old_arguments(old, members[new]))
         elif new not in members:

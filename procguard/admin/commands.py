@@ -92,8 +92,8 @@ def fetch_replica(
 def seconds_since_reconnect(snapshot: Snapshot) -> float:
     """Return the seconds since a replica last reconnected, or the lighthouse's uptime if none has."""
     members = [member for job in snapshot.jobs for member in job.members]
-    reconnected = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
-    return min([each.in_state_s for each in reconnected], default=snapshot.uptime_s)
+    reconnected = [member for member in members if member.ranks and member.incarnation.epoch < snapshot.epoch]
+    return min([replica.in_state_s for replica in reconnected], default=snapshot.uptime_s)
 
 
 def _format_live_replicas(jobs: tuple[JobView, ...], job_id: str) -> str:

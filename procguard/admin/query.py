@@ -77,7 +77,7 @@ class Observer:
 
     def receive(self, read: Callable[[bytes], T | None]) -> list[T]:
         """Return the responses that have arrived, oldest first, without blocking."""
-        responses = [each for each in map(read, self.transport.receive(FRAMES_MAX)) if each is not None]
+        responses = [reply for reply in map(read, self.transport.receive(FRAMES_MAX)) if reply is not None]
         if responses:
             self.unanswered_since = self._reconnect_at = inf
         return responses
@@ -186,7 +186,7 @@ def as_json(value: Any) -> Any:
         return value.name.lower()
     if isinstance(value, (Cause, Divergence)):
         stated = {
-            key: each for key, each in _fields(value).items() if (key, each) != ("leave_reason", "unstated")
+            key: item for key, item in _fields(value).items() if (key, item) != ("leave_reason", "unstated")
         }
         return {**stated, "words": str(value)}
     if isinstance(value, Snapshot):

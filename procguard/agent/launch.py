@@ -163,7 +163,7 @@ def plan_of(
     config: LaunchConfig, entrypoint: Entrypoint, arguments: tuple[Any, ...], environment: Mapping[str, str]
 ) -> JobPlan:
     """``config`` may be torch's class, which lacks some fields."""
-    names = [each.name for each in fields(LaunchConfig) if hasattr(config, each.name)]
+    names = [field.name for field in fields(LaunchConfig) if hasattr(config, field.name)]
     given = LaunchConfig(**{name: getattr(config, name) for name in names})
     if given.node_rank is None and "rank" in given.rdzv_configs:
         given.node_rank = int(given.rdzv_configs["rank"])

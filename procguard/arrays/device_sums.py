@@ -22,7 +22,7 @@ def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int, weights: bytes 
         copies = {}
         if weights:
             on_host = torch.frombuffer(bytearray(weights), dtype=torch.int64).view(2, -1)
-            copies = {device: on_host.to(device) for device in {each.device for each in tensors}}
+            copies = {device: on_host.to(device) for device in {tensor.device for tensor in tensors}}
         parts = [_tensor_sums(tensor, row_bytes, copies.get(tensor.device)) for tensor in tensors]
         home = tensors[0].device  # the tensors may be on several devices
         together = torch.cat([part.to(home) for part in parts]).cpu().numpy().tobytes()
@@ -48,4 +48,4 @@ def _tensor_sums(tensor: torch.Tensor, row_bytes: int, weights: torch.Tensor | N
         for block in words.split(WEIGHTED_BYTES_MAX // row_bytes):
             sums.append((block >> HALF_BITS).mul_(weights[1]).add_(block * weights[0]).sum(1))
     sums += [words.sum(1), words.sum(0)]
-    return torch.cat([*(each.view(torch.uint8) for each in sums), tail])
+    return torch.cat([*(tensor.view(torch.uint8) for tensor in sums), tail])

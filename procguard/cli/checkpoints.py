@@ -213,7 +213,7 @@ def _steps(directory: CheckpointDirectory, location: str, wanted: int | None) ->
     if not (steps := directory.steps()):
         raise CheckpointError(f"{location!r} has no checkpoints; pass the job's checkpoint_dir")
     if wanted is not None and wanted not in steps:
-        choices = join_names([str(each) for each in steps])
+        choices = join_names([str(step) for step in steps])
         raise UsageError(
             f"{location!r} has no checkpoint of step {wanted}; pass --step with one of {choices}"
         )

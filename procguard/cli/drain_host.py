@@ -29,7 +29,7 @@ def find_node(snapshot: Snapshot, name: str, job_id: str) -> tuple[str, RoundNod
     if any(member.replica_id == name for job in jobs if job.run is None for member in job.members):
         return None
     rounds = {job.job_id: job.run.round for job in jobs if job.run and job.run.round}
-    nodes = [(job, node) for job, each in rounds.items() for node in each.nodes if node.offer.host]
+    nodes = [(job, node) for job, latest in rounds.items() for node in latest.nodes if node.offer.host]
     found = [(job, node) for job, node in nodes if name in (node.name, node.offer.host, node.offer.address)]
     if len(found) > 1:
         names = join_names([node.name for _, node in found])
@@ -63,7 +63,7 @@ def drain_node(
         run = next((job.run for job in snapshot.jobs if job.job_id == job_id), None)
         is_settled = seconds_since_reconnect(snapshot) > SETTLE_S or snapshot.epoch == node.incarnation.epoch
         if run and run.nodes and node.name not in run.nodes:
-            if all(each.node != node.name for each in run.status.excluded):
+            if all(exclusion.node != node.name for exclusion in run.status.excluded):
                 raise LighthouseError(f"{host} left the job before it was drained")
             click.echo(f"The job continues without {host}. Its launcher is idle, and SIGTERM stops it")
             return

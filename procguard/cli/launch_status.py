@@ -51,7 +51,9 @@ def status_of(
     """``on_disk`` is the directory's newest checkpoint, which can be newer than the record."""
     if record is None:
         return LaunchStatus("waiting", is_running, step=on_disk.step if on_disk else 0, checkpoint=on_disk)
-    checkpoint = max(filter(None, (record.facts.checkpoint, on_disk)), key=lambda each: each.at, default=None)
+    checkpoint = max(
+        filter(None, (record.facts.checkpoint, on_disk)), key=lambda entry: entry.at, default=None
+    )
     facts = replace(record.facts, checkpoint=checkpoint)
     report = build_report("", [record])
     step = record.step or (checkpoint.step if checkpoint else 0)
@@ -75,7 +77,7 @@ def status_of(
         warnings=report.warnings,
     )
     if is_running and record.outcome is None and not is_stale:
-        hosts = dict.fromkeys(host for each in record.members.values() for host in each.hosts)
+        hosts = dict.fromkeys(host for member in record.members.values() for host in member.hosts)
         status.nodes = facts.nodes or tuple(hosts)
         status.spares = facts.spares if facts.nodes else None
         status.snapshot = facts.snapshot
@@ -89,7 +91,7 @@ def _state(record: LaunchRecord, *, is_running: bool) -> State:
         return record.outcome or "unknown"
     if record.outcome is not None:
         return "waiting"
-    interruptions = {each.key for each in record.incidents if each.kind != "stall"}
+    interruptions = {incident.key for incident in record.incidents if incident.kind != "stall"}
     if record.pause is not None and record.pause.keys & interruptions:
         return "recovering"
     return "starting" if record.first_commit_at is None else "running"

@@ -190,7 +190,7 @@ def _check_selection(
     if (lease := directory.held_lease) and lease.key:
         target = find(lease.address, keys) if keys else operator_target(directory.name, timeout_s)
         for job in await_lighthouse(directory.name, target, timeout_s)[1].jobs:
-            replicas = [each.replica_id for each in job.members if job.run is None]
+            replicas = [member.replica_id for member in job.members if job.run is None]
             if job_id in ("", job.job_id, job.job_id.removeprefix(JOB_PREFIX)) and replica in (
                 None,
                 *replicas,
@@ -254,10 +254,13 @@ def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, 
 def stop_requests(snapshot: Snapshot, reason: str) -> list[Drain]:
     """Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM."""
     jobs = [job for job in snapshot.jobs if job.run is None]
-    live = [(job, each) for job in jobs for each in job.members if each.state <= MemberState.SUSPECT]
+    live = [(job, member) for job in jobs for member in job.members if member.state <= MemberState.SUSPECT]
     if not live and not any(job.outcome and job.outcome.is_final for job in jobs):
         return [Drain(ALL_LAUNCHERS, ALL_LAUNCHERS, Incarnation(0, 0), StopScope.JOB, reason)]
-    return [Drain(job.job_id, each.replica_id, each.incarnation, StopScope.JOB, reason) for job, each in live]
+    return [
+        Drain(job.job_id, replica.replica_id, replica.incarnation, StopScope.JOB, reason)
+        for job, replica in live
+    ]
 
 
 @contextmanager

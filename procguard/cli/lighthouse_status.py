@@ -178,7 +178,7 @@ def _run_lines(run: RunView) -> Iterator[str]:
         yield f"  Mirrored up to step {run.mirrored_step}: {at_risk} at risk if a node is lost"
     if status.called_off:
         yield f"  Canceled: {status.called_off}"
-    yield from (f"  Excluded: {each.node}, because {each.reason}" for each in status.excluded)
+    yield from (f"  Excluded: {exclusion.node}, because {exclusion.reason}" for exclusion in status.excluded)
     if status.restart_count:
         yield f"  Restarts: {status.restart_count}"
     if status.waiting.have and status.waiting.reason is RoundReason.GOES_ON:

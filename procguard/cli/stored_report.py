@@ -63,12 +63,12 @@ def _lines(report: Report) -> Iterator[str]:
     yield from _section("Lost time", (), lost if lost_s else [])
     causes = [
         (
-            str(each.count),
-            format_duration(each.lost_s),
-            join_names(each.hosts),
-            f"{each.cause} [{each.line}]" if each.line else each.cause,
+            str(cause.count),
+            format_duration(cause.lost_s),
+            join_names(cause.hosts),
+            f"{cause.cause} [{cause.line}]" if cause.line else cause.cause,
         )
-        for each in report.causes
+        for cause in report.causes
     ]
     yield from _section("Root causes", ("Count", "Lost", "Hosts", "Cause"), causes)
     hosts = [(host, str(count)) for host, count in report.host_failures[:TOP_FAILURES_SHOWN]]
@@ -80,8 +80,12 @@ def _lines(report: Report) -> Iterator[str]:
         rows = [(*row[:column], *row[column + 1 :]) for row in rows]
     yield from _section("Incidents", rows[0], rows[1:])
     launches = [
-        (format_local_time(each.began_at), f"{each.first_step} to {each.step}", each.outcome or "unknown")
-        for each in report.launches
+        (
+            format_local_time(launch.began_at),
+            f"{launch.first_step} to {launch.step}",
+            launch.outcome or "unknown",
+        )
+        for launch in report.launches
     ]
     yield from _section("Launches", ("Began", "Steps", "Outcome"), launches)
 

@@ -55,7 +55,7 @@ def sections(report: Failure, stack_lines: int, stderr_lines: int) -> dict[str, 
     elif report.get("threads"):
         why = printable(str(report.get("stacks_by") or "unknown reason"))
         found[f"Thread states; stack traces unavailable ({why})"] = [
-            _format_thread(each) for each in report["threads"]
+            _format_thread(thread) for thread in report["threads"]
         ]
     if report.get("stderr"):
         found["Last lines of stderr"] = last_lines(report["stderr"], stderr_lines)

@@ -218,10 +218,10 @@ class Reporter:
             self.channel.has_supervisor and state is not self._state()
         ):  # another thread may change the state
             state = self.last_sent_state = self._state()
-            restart_timeout_s = max((each.restart_after_s for each in self._managers()), default=None)
+            restart_timeout_s = max((manager.restart_after_s for manager in self._managers()), default=None)
             paused = int(state is Signal.PAUSE)
             waiting = int(state is Signal.WAIT)
-            fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
+            fields["is_healing"] = any(manager.phase is Phase.HEAL for manager in self._managers())
             fields["hang_timeout_s"] = max(self.hang_timeouts_s.copy().values(), default=0.0)
             fields["is_resuming"] = self.is_resuming and len(self._pauses) == 1
             report = Report(
@@ -279,14 +279,14 @@ class Reporter:
             self.tick()
 
     def _state(self) -> Signal:
-        states = {PHASE_SIGNALS[each.phase] for each in self._managers()}
+        states = {PHASE_SIGNALS[manager.phase] for manager in self._managers()}
         if self._pauses or self.is_done or Signal.PAUSE in states:
             return Signal.PAUSE
         return Signal.WAIT if Signal.WAIT in states else Signal.RESUME
 
     def _managers(self, only_manager: ManagerProgress | None = None) -> list[ManagerProgress]:
         alive = (reference() for reference in tuple(self.managers))
-        return [each for each in alive if each is not None and only_manager in (None, each)]
+        return [manager for manager in alive if manager is not None and only_manager in (None, manager)]
 
 
 class ManagerProgress:

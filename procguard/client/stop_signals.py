@@ -96,7 +96,7 @@ class StopSignals:
     def _run_script_handlers(self) -> None:
         for number in sorted(self._received):
             handler = self.script_handlers[number]
-            is_last = not any(each.handles(number) for each in _installed)
+            is_last = not any(receiver.handles(number) for receiver in _installed)
             if is_last and callable(handler) and handler is not signal.default_int_handler:
                 handler(number, inspect.currentframe())
 
@@ -138,13 +138,13 @@ def _handle_on_background_thread(number: int) -> None:
         installed = tuple(_installed)
         time.sleep(HANDLER_GRACE_S)
         if number not in _handled:
-            _notify(number, [each for each in installed if each in _installed])
+            _notify(number, [receiver for receiver in installed if receiver in _installed])
 
 
 def _notify(number: int, installed: Sequence[StopSignals]) -> None:
-    for each in installed:
-        if each.handles(number):
-            each.notify(number)
+    for receiver in installed:
+        if receiver.handles(number):
+            receiver.notify(number)
 
 
 def _close_relay() -> None:
@@ -155,7 +155,7 @@ def _close_relay() -> None:
 
 def _restore(number: int) -> bool:
     """Restore a signal's previous handler if no Manager needs it, and return whether it was restored."""
-    if number not in _previous_handlers or any(each.handles(number) for each in _installed):
+    if number not in _previous_handlers or any(receiver.handles(number) for receiver in _installed):
         return False
     handler = _previous_handlers[number]
     is_ours = signal.getsignal(number) is _handle_on_main_thread  # otherwise the script has replaced it

@@ -76,7 +76,7 @@ def _run_exit_watchdog(error: BaseException, code: int) -> None:
         report(error, code)
     time.sleep(EXIT_AFTER_S - REPORT_AFTER_S)
     main = threading.main_thread()
-    if names := [each.name for each in threading.enumerate() if not each.daemon and each is not main]:
+    if names := [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]:
         _log.error("Exiting after an uncaught exception without waiting for threads %s", ", ".join(names))
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):

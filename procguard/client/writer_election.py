@@ -38,7 +38,7 @@ class WriterElection:
         self._manager = manager
         self._is_written = is_written
         me = manager.replica_id()
-        self._earlier = [*takewhile(lambda each: each.replica_id != me, members or manager.members())]
+        self._earlier = [*takewhile(lambda peer: peer.replica_id != me, members or manager.members())]
         self.rank = len(self._earlier)
         self.has_written = False
 
@@ -48,7 +48,7 @@ class WriterElection:
 
     def is_first_alive(self) -> bool:
         """Return whether this replica logs and saves the final model. A member that left gracefully has."""
-        return self.has_written or all(self._has_exited(each, failures_only=True) for each in self._earlier)
+        return self.has_written or all(self._has_exited(peer, failures_only=True) for peer in self._earlier)
 
     def await_writer(self, timeout: timedelta) -> None:
         """After the last step, wait until the output is written or this replica must write it.
@@ -70,6 +70,6 @@ class WriterElection:
             if is_its and not (failures_only and notice.left_in_good_order):
                 return True
         return not self._manager.receives_peer_failures() and not any(
-            (each.replica_id, each.incarnation) == (peer.replica_id, peer.incarnation)
-            for each in self._manager.members()
+            (member.replica_id, member.incarnation) == (peer.replica_id, peer.incarnation)
+            for member in self._manager.members()
         )

@@ -118,7 +118,7 @@ class Processes:
         """Return the lighthouse's address, or None if it is not listening yet after its latest start."""
         *lines, _ = self._lighthouse_log.read_text().split("\n")
         records = [json.loads(line) for line in lines if line.startswith("{")]
-        addresses = [str(each["address"]) for each in records if "address" in each]
+        addresses = [str(record["address"]) for record in records if "address" in record]
         return addresses[-1] if len(addresses) == self._lighthouse_start_count else None
 
     def start_replica(self, replica_id: str, address: str) -> None:
@@ -227,9 +227,9 @@ class Processes:
 def tagged_processes(tag: str) -> list[psutil.Process]:
     """Return the running processes whose ``RUN_TAG_ENV_VAR`` environment variable equals ``tag``."""
     return [
-        each
-        for each in psutil.process_iter(["environ"])
-        if (each.info["environ"] or {}).get(RUN_TAG_ENV_VAR) == tag
+        process
+        for process in psutil.process_iter(["environ"])
+        if (process.info["environ"] or {}).get(RUN_TAG_ENV_VAR) == tag
     ]
 
 

@@ -103,7 +103,7 @@ class FlightRecorder:
     def records_all_backends(self) -> bool:
         """Whether no process group uses a backend whose operations are invisible here, such as MPI."""
         configs = sys.modules["torch.distributed.distributed_c10d"]._world.pg_backend_config
-        used = {each.rpartition(":")[2] for config in list(configs.values()) for each in config.split(",")}
+        used = {entry.rpartition(":")[2] for config in list(configs.values()) for entry in config.split(",")}
         return used <= set(DUMP_FUNCTIONS.values())
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:

@@ -49,7 +49,7 @@ class ImportLog:
         """Maps each module, in import order, to an index into ``_environment_diffs``."""
         self._preloaded = {*sys.modules, "distutils"}  # setuptools provides its own copy under that name
         self._process_state = _process_state()
-        self._finders = {id(each): each for each in sys.meta_path}
+        self._finders = {id(finder): finder for finder in sys.meta_path}
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
@@ -57,7 +57,7 @@ class ImportLog:
             self._last_environment = self._raw_environment().copy()
             self._path = sys.path[:]
             current = _decoded(self._last_environment)
-            path = "\0".join(each for each in self._path if isinstance(each, str))
+            path = "\0".join(entry for entry in self._path if isinstance(entry, str))
             self._environment_diffs.append({**environment_diff(self._initial, current), SYS_PATH_KEY: path})
             if self._is_seeded:
                 self._environment_diffs[-1][SEEDED_KEY] = "1"

@@ -189,7 +189,7 @@ class Inspector:
         main = frames.pop(self._main_thread, [])
         state["stack"] = stacks.stack_of(main)
         joined = waits.joined_thread(main)
-        names = {each.ident: each.name for each in threading.enumerate()}
+        names = {thread.ident: thread.name for thread in threading.enumerate()}
         state["helpers"] = [
             {"name": f"thread {names.get(ident, ident)}", "stack": stack, "is_blocking": ident == joined}
             for ident in sorted(frames, key=lambda ident: ident != joined)

@@ -28,4 +28,4 @@ def unlisted_package(path: str, patterns: Iterable[str]) -> str:
     packages and for files outside ``site-packages``.
     """
     match = _PACKAGE.match(path)
-    return match[1] if match and not any(fnmatchcase(match[1], each) for each in patterns) else ""
+    return match[1] if match and not any(fnmatchcase(match[1], pattern) for pattern in patterns) else ""

@@ -31,8 +31,8 @@ def foreign_code() -> Iterator[tuple[str, str, int]]:
 
 
 def _first_line_in_script(values: dict[str, Any]) -> int:
-    own = (each for each in values.values() if defining_module(each) == "__main__")
-    return min(each.__code__.co_firstlineno if type(each) is FunctionType else 0 for each in own)
+    own = (value for value in values.values() if defining_module(value) == "__main__")
+    return min(member.__code__.co_firstlineno if type(member) is FunctionType else 0 for member in own)
 
 
 def defining_module(value: Any) -> str:

@@ -105,7 +105,7 @@ class Preloader:
                 self._unsafe.setdefault(name, f"{name} reads {key} at import")
         self._check_resources()
         for name in self._pid_readers & sys.modules.keys():
-            if any(type(each) is int and each == os.getpid() for each in vars(sys.modules[name]).values()):
+            if any(type(value) is int and value == os.getpid() for value in vars(sys.modules[name]).values()):
                 self._unsafe.setdefault(name, f"{name} stores the process ID at import")
         for path, name in self._temporary.items():
             if os.path.lexists(path):
@@ -143,11 +143,11 @@ class Preloader:
         except BaseException as error:  # noqa: BLE001 - an import can raise anything, including SystemExit
             self._unsafe.setdefault(name, f"{name} cannot be imported in the standby ({error!r})")
         self.changes.update(environment_diff(before, dict(os.environ)))
-        prepended = list(takewhile(lambda each: each not in path, sys.path))
+        prepended = list(takewhile(lambda entry: entry not in path, sys.path))
         sys.path[:] = [
             *prepended,
             *own_path,
-            *(each for each in sys.path[len(prepended) :] if each not in path),
+            *(entry for entry in sys.path[len(prepended) :] if entry not in path),
         ]
 
     def _propagate_unsafe(self) -> dict[str, str]:
@@ -181,7 +181,7 @@ class Preloader:
 
     def _record_new_resources(self) -> None:
         current = self._stack[-1] if self._stack else ""
-        self._creators = {each: self._creators.get(each, current) for each in _resources()}
+        self._creators = {resource: self._creators.get(resource, current) for resource in _resources()}
 
     def _check_resources(self) -> None:
         # Fork-safe thread pools register an at-fork handler that stops their threads. Trigger these handlers
@@ -291,9 +291,9 @@ class Preloader:
             full = (
                 importlib.util.resolve_name("." * level + name, globals.get("__package__")) if level else name
             )
-            for each in (full, *(f"{full}.{attribute}" for attribute in fromlist or ())):
-                if each in sys.modules:
-                    self._record_importer(each)
+            for imported in (full, *(f"{full}.{attribute}" for attribute in fromlist or ())):
+                if imported in sys.modules:
+                    self._record_importer(imported)
         return module
 
     def _list_variables(self, original: Any, environ: Any) -> Any:
@@ -338,7 +338,7 @@ class Preloader:
         return original(*args, **kwargs)
 
     def _seed(self, original: Any, generator: Any, a: Any = None, *args: Any, **kwargs: Any) -> Any:
-        self.generators = [each for each in self.generators if each is not generator]
+        self.generators = [other for other in self.generators if other is not generator]
         if a is None:
             self.generators.append(generator)
         return original(generator, a, *args, **kwargs)
@@ -377,6 +377,6 @@ def _is_shareable(target: str) -> bool:
 
 def _resources() -> list[str]:
     paths = [
-        f"/proc/self/{kind}/{each}" for kind in ("task", "fd") for each in os.listdir(f"/proc/self/{kind}")
+        f"/proc/self/{kind}/{entry}" for kind in ("task", "fd") for entry in os.listdir(f"/proc/self/{kind}")
     ]
     return [path for path in paths if os.path.lexists(path)]  # skip the descriptor that listdir() opened

@@ -28,8 +28,8 @@ def skip_collection_after_exception() -> None:
         has_finalizer = any("__del__" in vars(base) for base in kind.__mro__)
         if has_finalizer and str(kind.__module__).partition(".")[0] not in CLEANED_BY_EXIT:
             return
-    for each in objects:
-        if issubclass(type(each), BUFFERED_FILES):
+    for instance in objects:
+        if issubclass(type(instance), BUFFERED_FILES):
             with suppress(OSError, ValueError):
-                each.flush()
+                instance.flush()
     gc.freeze()

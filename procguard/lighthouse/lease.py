@@ -186,7 +186,7 @@ def _probe(storage: Storage, known: int, hint: int) -> list[int]:
 
     # Records before the hint may have gaps.
     starts = [known, hint] if known > hint else [hint]
-    present = next((each for each in starts if each and exists(each)), None)
+    present = next((start for start in starts if start and exists(start)), None)
     if present is None:
         return _list(storage)
     first = present

@@ -285,7 +285,7 @@ class Member:
     @property
     def is_mirrored(self) -> bool:
         reports = [slot.saved[0] for slot in self.slots.values() if slot.saved]
-        return bool(reports) and all(each.mirror_age_s is not None for each in reports)
+        return bool(reports) and all(report.mirror_age_s is not None for report in reports)
 
     @property
     def newest_step(self) -> int:

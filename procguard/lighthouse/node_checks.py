@@ -71,21 +71,26 @@ class NodeCheckResults:
 
 def _compare(job: _Job, report: CheckReport, now: float) -> CheckDecision:
     results = [
-        each for each in job.results.values() if not each.is_retired or now - each.at < SAME_INCIDENT_S
+        result
+        for result in job.results.values()
+        if not result.is_retired or now - result.at < SAME_INCIDENT_S
     ]
-    known = len({each.report.host for each in results})
+    known = len({result.report.host for result in results})
     nodes = max(report.nodes, known)
     failing = min(
-        ({each.report.host for each in results if check in each.report.failed} for check in report.failed),
+        (
+            {result.report.host for result in results if check in result.report.failed}
+            for check in report.failed
+        ),
         key=len,
     )
     if len(failing) > max(1, nodes / 2):
-        for each in results:  # nodes that reported too early to see the majority may return
-            if each.is_retired and set(each.report.failed) <= set(report.failed):
-                for name in each.report.hardware:
+        for earlier in results:  # nodes that reported too early to see the majority may return
+            if earlier.is_retired and set(earlier.report.failed) <= set(report.failed):
+                for name in earlier.report.hardware:
                     job.retired.pop(name, None)
         return CheckDecision.STAY
-    passing = {each.report.host for each in results if now - each.at <= report.waited_s} - failing
+    passing = {result.report.host for result in results if now - result.at <= report.waited_s} - failing
     limit_s = COMPARE_S if known > nodes / 2 else STARTUP_COMPARE_S
     is_settled = nodes == 1 or len(passing) >= nodes / 2 or report.waited_s >= limit_s
     return CheckDecision.RETIRE if is_settled else CheckDecision.WAIT

@@ -126,8 +126,8 @@ class NodeList:
     def retire_if_replaceable(self, now: float) -> bool:
         """Call this while the lease has lapsed. A lapse alone is harmless if all launchers are in contact."""
         if self._is_lease_lost or any(
-            token != self._owner and now - each.heard_at >= SILENT_S and not self._is_forgotten(each)
-            for token, each in self._launchers.items()
+            token != self._owner and now - launcher.heard_at >= SILENT_S and not self._is_forgotten(launcher)
+            for token, launcher in self._launchers.items()
         ):
             self.is_retired = True
             self.lease_until = -inf
@@ -173,11 +173,11 @@ class NodeList:
         )
 
     def _with_hosts(self, answer: NodeListAnswer, now: float) -> NodeListAnswer:
-        alive = [each for each in self._launchers.values() if now - each.heard_at < SILENT_S]
-        alive.sort(key=lambda each: each.rank or 0)
+        alive = [launcher for launcher in self._launchers.values() if now - launcher.heard_at < SILENT_S]
+        alive.sort(key=lambda launcher: launcher.rank or 0)
         return answer._replace(
-            nodes=tuple(each.host for each in alive if each.rank is not None),
-            spares=tuple(each.host for each in alive if each.rank is None),
+            nodes=tuple(launcher.host for launcher in alive if launcher.rank is not None),
+            spares=tuple(launcher.host for launcher in alive if launcher.rank is None),
         )
 
     def _doubts(self, request: NodeListRequest, now: float) -> bool:
@@ -194,8 +194,8 @@ class NodeList:
         if owner is None or request.command == owner.command:
             return owner is None
         alike = sum(
-            each.command == owner.command and now - each.heard_at < SILENT_S
-            for each in self._launchers.values()
+            launcher.command == owner.command and now - launcher.heard_at < SILENT_S
+            for launcher in self._launchers.values()
         )
         if request.command in self._other_commands or alike >= request.unnamed_nodes:
             return True
@@ -275,9 +275,13 @@ class NodeList:
         if launch is None or now < self._claims_until or now - launcher.heard_at >= SILENT_S:
             return
         finishers = launch.current_record().finishers
-        if not finishers or has_succeeded(finishers) or any(each.live for each in launch.members.values()):
+        if (
+            not finishers
+            or has_succeeded(finishers)
+            or any(member.live for member in launch.members.values())
+        ):
             return
-        if not all(each.is_main and each.group == FIRST_REPLICA for each in deciders(finishers)):
+        if not all(finisher.is_main and finisher.group == FIRST_REPLICA for finisher in deciders(finishers)):
             return
         span = min(request.node_count, GROUPS_KEPT_MAX) // max(1, launch.record.replicas)
         for rank in range(max(1, span)):
@@ -297,14 +301,14 @@ class NodeList:
             return
         launchers = self._launchers.values()
         if any(
-            each.rank is None and not each.is_rank_fixed and now - each.heard_at < SILENT_S
-            for each in launchers
+            launcher.rank is None and not launcher.is_rank_fixed and now - launcher.heard_at < SILENT_S
+            for launcher in launchers
         ):
             return
-        barred = {rank for each in launchers for rank in each.barred}
+        barred = {rank for launcher in launchers for rank in launcher.barred}
         ranks = [self._state_of(job_id, rank, barred, now) for rank in range(node_count)]
         members = [launch.members.get(str(index)) for index in range(launch.record.replicas)]
-        moved = moves(ranks, [each.newest_step if each else 0 for each in members])
+        moved = moves(ranks, [member.newest_step if member else 0 for member in members])
         if moved and not self._awaits_last_copy(job_id):
             for old, new in moved.items():
                 launcher = self._by_rank.pop(old)
@@ -348,7 +352,9 @@ class NodeList:
     def _has_trained(self, job_id: str, launcher: _Launcher) -> bool:
         """Return whether a worker on the launcher's host was in the last quorum."""
         launch = self._launches.latest.get(job_id)
-        slots = [slot for each in launch.holders.values() for slot in each.slots.values()] if launch else []
+        slots = (
+            [slot for holder in launch.holders.values() for slot in holder.slots.values()] if launch else []
+        )
         return any(slot.process.host == launcher.host for slot in slots)
 
     def _awaits_last_copy(self, job_id: str) -> bool:
@@ -358,11 +364,11 @@ class NodeList:
         """
         launch = self._launches.latest.get(job_id)
         rounds = [run.round for run in self._runs.values() if run.round and not run.cancel_reason]
-        replicas = {node.offer.replica for each in rounds for node in each.nodes}
+        replicas = {node.offer.replica for latest in rounds for node in latest.nodes}
         return launch is not None and any(
             not (member.live and member.complete) and launch.may_lose_state_without(member)
-            for each in replicas
-            if each and each.job_id == job_id and (member := launch.members.get(each.group))
+            for replica in replicas
+            if replica and replica.job_id == job_id and (member := launch.members.get(replica.group))
         )
 
     def _assign(
@@ -386,21 +392,23 @@ class NodeList:
             self._left_at[launcher.rank] = now
             if request.presence is Presence.FAILED and not request.is_rank_fixed:
                 self._has_failure = True
-                for each in self._launchers.values():
-                    each.barred.add(launcher.rank)
+                for other in self._launchers.values():
+                    other.barred.add(launcher.rank)
 
     def _count(self, now: float) -> tuple[int, int, bool]:
         """Return the answer's counts. They are cached, because every launcher requests them."""
         if now - self._counted_at >= SILENT_S / 10:
             alive = {
-                token: each
-                for token, each in self._launchers.items()
-                if now - each.heard_at < LAUNCHER_SILENCE_S
+                token: launcher
+                for token, launcher in self._launchers.items()
+                if now - launcher.heard_at < LAUNCHER_SILENCE_S
             }
-            ranked = sum(each.rank is not None for each in alive.values())
+            ranked = sum(launcher.rank is not None for launcher in alive.values())
             if now < self._claims_until:
                 ranked = max(ranked, 1)  # or a spare would conclude that all other nodes have exited
-            has_successor = any(each.can_succeed for token, each in alive.items() if token != self._owner)
+            has_successor = any(
+                launcher.can_succeed for token, launcher in alive.items() if token != self._owner
+            )
             self._counted_at = now
             self._counts = (len(alive), ranked, has_successor)
         return self._counts

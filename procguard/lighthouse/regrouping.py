@@ -38,10 +38,12 @@ def moves(ranks: Sequence[RankState], steps: Sequence[int]) -> dict[int, int]:
         return pinned, steps[index] if pinned or idle else -1, idle
 
     def find(index: int, state: RankState) -> list[int]:
-        return [index * span + offset for offset, each in enumerate(replicas[index]) if each is state]
+        return [
+            index * span + offset for offset, rank_state in enumerate(replicas[index]) if rank_state is state
+        ]
 
     incomplete = [
-        index for index, each in enumerate(replicas) if {RankState.VACANT, RankState.BARRED} & {*each}
+        index for index, states in enumerate(replicas) if {RankState.VACANT, RankState.BARRED} & {*states}
     ]
     incomplete.sort(key=priority, reverse=True)
     idle = [rank for index in reversed(incomplete) for rank in find(index, RankState.IDLE)]

@@ -85,18 +85,20 @@ def _saved_state(job: Job, now: float) -> SavedState | None:
     reports = [(*slot.saved, slot.member.live) for slot in slots if slot.saved]
     if not reports:
         return None
-    snapshots = [each.snapshot_age_s + now - at for each, at, _ in reports if each.snapshot_age_s is not None]
-    checkpoints = [
-        (each.checkpoint_age_s + now - at, each.checkpoint_step)
-        for each, at, _ in reports
-        if each.checkpoint_age_s is not None
+    snapshots = [
+        report.snapshot_age_s + now - at for report, at, _ in reports if report.snapshot_age_s is not None
     ]
-    age_s, step = min(checkpoints, key=lambda each: each[0], default=(None, None))
-    is_failing = any(each.is_failing and is_live for each, _, is_live in reports)
+    checkpoints = [
+        (report.checkpoint_age_s + now - at, report.checkpoint_step)
+        for report, at, _ in reports
+        if report.checkpoint_age_s is not None
+    ]
+    age_s, step = min(checkpoints, key=lambda pair: pair[0], default=(None, None))
+    is_failing = any(report.is_failing and is_live for report, _, is_live in reports)
     mirrors = [
-        each.mirror_age_s + now - at
-        for each, at, is_live in reports
-        if is_live and each.mirror_age_s is not None
+        report.mirror_age_s + now - at
+        for report, at, is_live in reports
+        if is_live and report.mirror_age_s is not None
     ]
     return SavedState(min(snapshots, default=None), age_s, step, is_failing, min(mirrors, default=None))
 

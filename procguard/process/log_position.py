@@ -107,8 +107,8 @@ def read_part(path: Path, position: Position, offset: int | None, bytes_max: int
         number = number + 1
         begin = begin - size
     content = b""
-    for each in range(number, -1, -1):
-        file = backup(path, each) if each else path
+    for generation in range(number, -1, -1):
+        file = backup(path, generation) if generation else path
         content += _read(file, wanted + len(content) - begin, bytes_max - len(content))
         begin += size_of(file)
         if wanted + len(content) < begin:  # reached bytes_max, or the file was truncated

@@ -282,7 +282,7 @@ def _all_processes(excluded: set[int]) -> Iterable[tuple[int, ProcStat]]:
         seen.update(pids)
         stats = ((pid, find_stat(pid)) for pid in pids)
         known += [(pid, stat) for pid, stat in stats if stat is not None and stat.parent != _KTHREADD]
-    return sorted(known, key=lambda each: each[1].start_ticks)
+    return sorted(known, key=lambda pair: pair[1].start_ticks)
 
 
 def _is_subreaper() -> bool:

@@ -386,7 +386,7 @@ class Worker:
                 undo.callback(pid_file.remove_temp_file)
             undo.callback(self._release_log_files)
             output = self.output or Output(self.log_file, self.error_file)
-            stdout, stderr = (self._open_output(each, opened) for each in (output.stdout, output.stderr))
+            stdout, stderr = (self._open_output(stream, opened) for stream in (output.stdout, output.stderr))
             self._forward_output()
             token = records.new_token(self._name)
             now = time.time()

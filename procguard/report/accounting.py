@@ -132,7 +132,7 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
 
 def _end_of_loss(record: LaunchRecord, pause: Pause, at: float) -> float:
     """Return until when a pause that no commit has ended counts as lost."""
-    if any(each.key in pause.keys and each.kind != "departure" for each in record.incidents):
+    if any(incident.key in pause.keys and incident.kind != "departure" for incident in record.incidents):
         # Replicas finish without the one that has failed, whereas one world has to restart first.
         return at if record.outcome != "finished" or record.attempt else pause.marked_at
     # After a departure, waiting for a node is lost, but shutting down is not.
@@ -179,8 +179,10 @@ def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         _settle(record, pause, steps * record.step_s + declared_s, at)
         _update(
             record,
-            lambda each: each.back_s is None and (each.kind == "stall" or each.replica in record.members),
-            lambda each: replace(each, back_s=max(0.0, at - each.at), back_step=event.step),
+            lambda incident: (
+                incident.back_s is None and (incident.kind == "stall" or incident.replica in record.members)
+            ),
+            lambda incident: replace(incident, back_s=max(0.0, at - incident.at), back_step=event.step),
         )
     elif record.accounted_at is not None:
         gap_s = max(0.0, at - record.accounted_at)
@@ -247,18 +249,18 @@ def _charge(record: LaunchRecord, keys: set[str], category: str, seconds: float,
     record.lost_s[category] = max(0.0, record.lost_s.get(category, 0.0) + seconds)
     record.steps_lost += steps
     # A stall that ended in a failure was the time to detect that failure.
-    kinds = {each.key: each.kind for each in record.incidents if each.key in keys}
+    kinds = {incident.key: incident.kind for incident in record.incidents if incident.key in keys}
     sharing = {key for key, kind in kinds.items() if kind in ("failure", "exclusion")}
     sharing = sharing or {key for key, kind in kinds.items() if kind == "stall"}
     shares = {key: seconds / len(sharing or keys) for key in sharing or keys}
     _update(
         record,
-        lambda each: each.key in keys,
-        lambda each: replace(
-            each,
-            lost_s=max(0.0, each.lost_s + seconds),
-            share_s=max(0.0, each.share_s + shares.get(each.key, 0.0)),
-            steps_lost=each.steps_lost + steps,
+        lambda incident: incident.key in keys,
+        lambda incident: replace(
+            incident,
+            lost_s=max(0.0, incident.lost_s + seconds),
+            share_s=max(0.0, incident.share_s + shares.get(incident.key, 0.0)),
+            steps_lost=incident.steps_lost + steps,
         ),
     )
 
@@ -281,13 +283,15 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
     pause = _pause(record, at)
     pause.has_joins = True
-    keys = {each.key for each in record.incidents if _is_down(each, name)}
+    keys = {incident.key for incident in record.incidents if _is_down(incident, name)}
     pause.keys |= keys
     _update(
         record,
-        lambda each: each.key in keys,
-        lambda each: replace(
-            each, healed_from=event.detail, moved_to=event.hosts if {*each.hosts} - {*event.hosts} else ()
+        lambda incident: incident.key in keys,
+        lambda incident: replace(
+            incident,
+            healed_from=event.detail,
+            moved_to=event.hosts if {*incident.hosts} - {*event.hosts} else (),
         ),
     )
 
@@ -341,10 +345,10 @@ def _regain(record: LaunchRecord, before: int, step: int) -> int:
 
 def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:
     """The job resumes at ``step``, so the lost writer had trained beyond its last record."""
-    for nth, each in enumerate(record.incidents):
-        if each.key in pause.keys and each.cause_kind is EventCause.UNSEEN and not each.replica:
-            lost_at = min(at, each.at + max(0, step - each.step) * record.step_s)
-            record.incidents[nth] = replace(each, step=step, at=lost_at)
+    for nth, known in enumerate(record.incidents):
+        if known.key in pause.keys and known.cause_kind is EventCause.UNSEEN and not known.replica:
+            lost_at = min(at, known.at + max(0, step - known.step) * record.step_s)
+            record.incidents[nth] = replace(known, step=step, at=lost_at)
 
 
 def _lost_hosts(record: LaunchRecord, name: str, member: Member) -> tuple[str, ...]:
@@ -389,7 +393,7 @@ def _without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | N
         if gone := tuple(host for host in member.hosts if host not in event.hosts):
             return event._replace(hosts=gone, text=LOST_UNSEEN, cause=EventCause.UNSEEN)
     elif member is None and event.cause is EventCause.RANK_TERMINATED:  # it was waiting for a lost node
-        down = [each for each in record.incidents if _is_down(each, name)]
+        down = [incident for incident in record.incidents if _is_down(incident, name)]
         if down and {*down[-1].hosts}.isdisjoint(event.hosts):
             return None
     return event
@@ -400,16 +404,25 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     member = record.members.get(event.replica)
     note = None if event.kind is EventKind.EXCLUSION else record.early_notes.pop(name, None)
     began_at = min(at - event.seconds, note.began_at if note else at)
-    stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
+    stall = next(
+        (incident for incident in record.incidents if incident.kind == "stall" and incident.back_s is None),
+        None,
+    )
     if member is not None and stall is not None and stall.replica == name:
         began_at = stall.at
         if note or event.kind is not EventKind.DEPARTURE:
-            _update(record, lambda each: each is stall, lambda each: replace(each, is_superseded=True))
+            _update(
+                record,
+                lambda incident: incident is stall,
+                lambda incident: replace(incident, is_superseded=True),
+            )
     elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
         began_at = record.pause.marked_at  # no lighthouse was there to notice
     elif member is None and not name and event.cause is EventCause.UNSEEN and record.pause is not None:
         # Only the next round reveals this loss. The node was last known to be alive when the attempt ended.
-        began_at = next((each.at for each in record.incidents if each.ends(record.attempt)), began_at)
+        began_at = next(
+            (incident.at for incident in record.incidents if incident.ends(record.attempt)), began_at
+        )
     began_at = min(at, max(began_at, record.accounted_at or record.began_at))
     # Once the next commit was overdue, the job was no longer computing but waiting for the detection.
     due_at = record.accounted_at + record.step_s if record.accounted_at and record.timed_steps else at
@@ -428,7 +441,9 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         pause.needs_quorum = True
         # If the replica fails while it rejoins, this pause belongs to the new failure alone.
         since = record.accounted_at or 0.0
-        pause.keys &= {each.key for each in record.incidents if each.replica != name or each.at >= since}
+        pause.keys &= {
+            incident.key for incident in record.incidents if incident.replica != name or incident.at >= since
+        }
         pause.keys.add(key)
     if member is not None and member.origin is not None:
         _attribute(record, record.incidents[-1], member.origin)
@@ -441,8 +456,10 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if pause.keys:  # an incident already explains this pause
         _update(
             record,
-            lambda each: each.key in pause.keys and each.kind == "stall" and each.replica == event.replica,
-            lambda each: replace(each, line=event.detail),
+            lambda incident: (
+                incident.key in pause.keys and incident.kind == "stall" and incident.replica == event.replica
+            ),
+            lambda incident: replace(incident, line=event.detail),
         )
     else:
         pause.category = "stalls"
@@ -459,7 +476,7 @@ def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if (incident := _incident_at(record, name, noted_at)) is not None:
         if not name:  # the diagnosis is about the workers, and not about a node that dropped out later
             attempt = incident.key.partition("/")[0]
-            incident = next(each for each in record.incidents if each.ends(attempt))
+            incident = next(incident for incident in record.incidents if incident.ends(attempt))
             if incident.cause_kind is EventCause.UNSEEN:
                 return
         _explain(record, incident, note)
@@ -471,7 +488,7 @@ def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def _incident_at(record: LaunchRecord, name: str, noted_at: float) -> Incident | None:
-    own = [each for each in record.incidents if each.replica == name and each.kind != "stall"]
+    own = [incident for incident in record.incidents if incident.replica == name and incident.kind != "stall"]
     # After a warm restart, the replica may be back before the note arrives.
     if own and (own[-1].back_s is None or own[-1].at + own[-1].back_s >= noted_at):
         return own[-1]
@@ -499,7 +516,7 @@ def _blame_lost_node(record: LaunchRecord, incident: Incident, origin: Origin) -
     blamed = replace(
         incident, hosts=origin.hosts, cause=origin.cause, root_cause="", cause_kind=EventCause.UNSEEN
     )
-    _update(record, lambda each: each is incident, lambda _: blamed)
+    _update(record, lambda known: known is incident, lambda _: blamed)
 
 
 def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
@@ -512,14 +529,18 @@ def _attribute(record: LaunchRecord, incident: Incident, origin: Origin) -> None
         count_failure(record, attributed.hosts)
     else:
         attributed = replace(attributed, root_cause="", line="")
-    _update(record, lambda each: each is incident, lambda _: attributed)
+    _update(record, lambda known: known is incident, lambda _: attributed)
 
 
 def _failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Count the failure, unless the lighthouse or another node of the replica reports it."""
     since = at - event.seconds + min(NOTE_ERROR_S, event.seconds / 2)
-    own = (each for each in record.incidents if each.replica == event.replica and each.kind != "stall")
-    if event.replica not in record.members and not any(each.at > since for each in own):
+    own = (
+        incident
+        for incident in record.incidents
+        if incident.replica == event.replica and incident.kind != "stall"
+    )
+    if event.replica not in record.members and not any(known.at > since for known in own):
         _add_incident(record, event._replace(kind=EventKind.FAILURE), at)
 
 
@@ -548,7 +569,7 @@ def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
         retract_failure(record, incident.hosts)
         count_failure(record, note.culprits)
         explained = replace(explained, hosts=note.culprits, has_culprits=True)
-    _update(record, lambda each: each is incident, lambda _: explained)
+    _update(record, lambda known: known is incident, lambda _: explained)
 
 
 def _key(record: LaunchRecord, event: FeedEvent) -> str:
@@ -557,7 +578,7 @@ def _key(record: LaunchRecord, event: FeedEvent) -> str:
     # Without replicas, each node has a feed of its own.
     if event.kind is EventKind.STALL:
         return f"{record.attempt}/stall-{record.step}"
-    return f"{record.attempt}/{sum(each.ends(record.attempt) for each in record.incidents)}"
+    return f"{record.attempt}/{sum(incident.ends(record.attempt) for incident in record.incidents)}"
 
 
 def _incident(record: LaunchRecord, event: FeedEvent, at: float) -> Incident:
@@ -605,4 +626,4 @@ def _is_down(incident: Incident, replica: str) -> bool:
 def _update(
     record: LaunchRecord, applies: Callable[[Incident], bool], change: Callable[[Incident], Incident]
 ) -> None:
-    record.incidents = [change(each) if applies(each) else each for each in record.incidents]
+    record.incidents = [change(incident) if applies(incident) else incident for incident in record.incidents]

@@ -22,7 +22,7 @@ def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) ->
 
 def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
     """A launcher that has left on request was not lost, although it is missing."""
-    own = [nth for nth, each in enumerate(record.incidents) if each.hosts == event.hosts]
+    own = [nth for nth, incident in enumerate(record.incidents) if incident.hosts == event.hosts]
     for nth in own:
         each = record.incidents[nth]
         is_during = each.at >= event.launched_at and (
@@ -36,9 +36,9 @@ def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
 
 
 def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
-    endings = [each for each in record.incidents if each.ends(event.attempt)]
-    for each in endings:
-        if each.kind == "failure" and (each.cause_kind not in _INFERRED or each.hosts == event.hosts):
+    endings = [incident for incident in record.incidents if incident.ends(event.attempt)]
+    for ending in endings:
+        if ending.kind == "failure" and (ending.cause_kind not in _INFERRED or ending.hosts == event.hosts):
             return
     if len(record.incidents) >= INCIDENTS_MAX and event.at < record.incidents[0].at:
         return  # it is counted, but no longer listed
@@ -67,7 +67,7 @@ def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: 
     at = record.accounted_at or record.began_at
     key = f"{record.feeds[-1]}/server"
     names = [name for name, member in record.members.items() if host in member.hosts]
-    if names and all(each.key != key for each in record.incidents):
+    if names and all(incident.key != key for incident in record.incidents):
         loss = Incident(key, "failure", at, max(step, record.step), names[0], (host,), LOST_UNSEEN)
         remaining = len(record.members) - 1
         record.incidents.append(
@@ -89,7 +89,7 @@ def set_final_step(record: LaunchRecord, reached: int, saved: int | None, at: fl
         record.step = reached
         add_point(record.history, at, reached)
     if saved is not None and saved < record.step:
-        keys = {each.key for each in record.incidents if each.back_s is None}
+        keys = {incident.key for incident in record.incidents if incident.back_s is None}
         record.steps_unsaved = record.step - saved
         roll_back(record, Pause(at, keys=keys), record.step, record.steps_unsaved)
         add_point(record.history, at, record.step)

@@ -32,10 +32,12 @@ def _remaining_hosts(record: LaunchRecord) -> list[str]:
     """Return the hosts of the latest attempt that are not known to be lost or to have left."""
     if member := record.members.get(""):
         return [*member.hosts]
-    endings = [each for each in record.incidents if each.ends(record.attempt)]
-    absences = [each for each in endings if each.kind != "failure" or each.cause_kind is EventCause.UNSEEN]
+    endings = [incident for incident in record.incidents if incident.ends(record.attempt)]
+    absences = [
+        ending for ending in endings if ending.kind != "failure" or ending.cause_kind is EventCause.UNSEEN
+    ]
     hosts = [span.host for span in record.spans if span.began_at == record.spans[-1].began_at]
-    return [host for host in hosts if not any(host in each.hosts for each in absences)]
+    return [host for host in hosts if not any(host in absence.hosts for absence in absences)]
 
 
 class Journal:
@@ -134,14 +136,14 @@ class Journal:
             if stored.outcome == "finished" or stored.start_error or not is_restart:
                 return False
             knows_more = self._attempts[0] > 0 or self._is_renumbered
-            entries = [each for each in self._entries if each.at > stored.updated_at]
+            entries = [entry for entry in self._entries if entry.at > stored.updated_at]
             if self._attempts == [0] and stored.attempt != own.attempt:  # a spare may have written it since
                 entries = list(self._entries)
             if not knows_more:
                 return stored.updated_at >= own.began_at
         else:
             entries = list(self._entries)
-            joined = {each.event.text for each in entries if each.event.kind is EventKind.JOIN}
+            joined = {entry.event.text for entry in entries if entry.event.kind is EventKind.JOIN}
             if not (
                 {*own.feeds} & {*stored.feeds} or joined & {m.incarnation for m in stored.members.values()}
             ):

@@ -237,7 +237,7 @@ class LaunchRecord(Struct):
 
     @property
     def all_incidents(self) -> list[Incident]:
-        return list(merge(self.incidents, self.divergences, key=lambda each: each.at))
+        return list(merge(self.incidents, self.divergences, key=lambda entry: entry.at))
 
     @property
     def observed_s(self) -> float:

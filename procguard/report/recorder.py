@@ -197,7 +197,9 @@ class Recorder:
         """Return whether the launcher on ``host`` has stated that it left the latest attempt on request."""
         with self._ledger.lock:
             wanted = "departure", (host,), self._ledger.journal.record.attempt
-            return any((each.kind, each.hosts, each.attempt) == wanted for each in self._ledger.node_events)
+            return any(
+                (event.kind, event.hosts, event.attempt) == wanted for event in self._ledger.node_events
+            )
 
     def slowed(self, seconds: float) -> None:
         """Add to the time that stragglers have cost."""

@@ -42,8 +42,8 @@ def read_launch(storage: Storage, name: str) -> LaunchRecord | None:
         with suppress(FileNotFoundError, NotRegularFile, ValueError, msgspec.DecodeError, RecursionError):
             content = storage.read(_file(name, slot), RECORD_BYTES_MAX)
             copies.append(msgspec.json.decode(content, type=resolved(LaunchRecord)))
-    usable = [each for each in copies if each.version == VERSION and each.feeds]
-    return max(usable, key=lambda each: each.serial, default=None)
+    usable = [copy for copy in copies if copy.version == VERSION and copy.feeds]
+    return max(usable, key=lambda record: record.serial, default=None)
 
 
 def newest_launch(storage: Storage) -> tuple[str, LaunchRecord | None]:

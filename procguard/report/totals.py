@@ -97,9 +97,9 @@ class Report(Struct):
 
 def mode_of(records: Sequence[LaunchRecord]) -> Mode:
     """Return ``replicas`` if any launch had them. Earlier releases show that only by naming a replica."""
-    for each in records:
-        names = [*each.members, *(incident.replica for incident in each.incidents)]
-        if each.facts.mode == "replicas" or each.replicas > 1 or any(names):
+    for record in records:
+        names = [*record.members, *(incident.replica for incident in record.incidents)]
+        if record.facts.mode == "replicas" or record.replicas > 1 or any(names):
             return "replicas"
     return "one_world"
 
@@ -115,13 +115,13 @@ def losses(report: Report) -> dict[str, float]:
 
 def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Report:
     """``stored`` is in order, has None for each unreadable launch, and has at least one record."""
-    records = [closed(each, each.outcome, each.updated_at) for each in stored if each is not None]
-    lost = {name: sum(each.lost_s.get(name, 0.0) for each in records) for name in CATEGORIES}
-    productive_s = sum(each.productive_s for each in records)
-    observed_s = sum(each.observed_s for each in records)
-    steps_lost = sum(each.steps_lost for each in records)
-    trained = [each for each in records if each.first_commit_at is not None]
-    last_keys = {each.began_at: each.pause.keys for each in stored if each and each.pause}
+    records = [closed(record, record.outcome, record.updated_at) for record in stored if record is not None]
+    lost = {name: sum(record.lost_s.get(name, 0.0) for record in records) for name in CATEGORIES}
+    productive_s = sum(record.productive_s for record in records)
+    observed_s = sum(record.observed_s for record in records)
+    steps_lost = sum(record.steps_lost for record in records)
+    trained = [record for record in records if record.first_commit_at is not None]
+    last_keys = {record.began_at: record.pause.keys for record in stored if record and record.pause}
     for before, after in pairwise(trained):
         if before.outcome == "finished":
             continue
@@ -143,21 +143,21 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
     if trained:
         steps_lost += _charge_unsaved_steps(trained[-1])
-    incidents = [one for each in records for one in each.all_incidents if _is_listed(one, each)]
+    incidents = [one for record in records for one in record.all_incidents if _is_listed(one, record)]
     del incidents[:-INCIDENTS_MAX]
-    failures = sum(each.failures for each in records)
+    failures = sum(record.failures for record in records)
     hosts: Counter[str] = Counter()
-    for each in records:
-        hosts.update(each.host_failures)
+    for record in records:
+        hosts.update(record.host_failures)
     warnings = list(_warnings(records))
     if unreadable := len(stored) - len(records):
         warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
-    if unlisted := failures - sum(each.kind == "failure" for each in incidents):
+    if unlisted := failures - sum(incident.kind == "failure" for incident in incidents):
         warnings.append(f"Earlier failures that are counted but not listed: {unlisted}.")
     if mode_of(records) == "replicas" and not lost["stragglers"]:  # only one world measures them
         del lost["stragglers"]
     facts = (trained or records)[-1].facts
-    written = [each.facts.checkpoints_written for each in records if each.facts.mode]
+    written = [record.facts.checkpoints_written for record in records if record.facts.mode]
     return Report(
         VERSION,
         directory,
@@ -173,23 +173,23 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         hosts.most_common(),
         list(_launches(records)),
         incidents,
-        [span for each in records for span in each.spans][-SPANS_MAX:],
-        [pause for each in records for pause in each.pauses][-SPANS_MAX:],
+        [span for record in records for span in record.spans][-SPANS_MAX:],
+        [pause for record in records for pause in record.pauses][-SPANS_MAX:],
         warnings,
         facts.script,
         facts.versions,
         mode_of(records),
-        [saved for each in records for saved in each.facts.checkpoints][-CHECKPOINTS_MAX:],
+        [saved for record in records for saved in record.facts.checkpoints][-CHECKPOINTS_MAX:],
         sum(written) if written else None,
     )
 
 
 def _warnings(records: Sequence[LaunchRecord]) -> Iterator[str]:
-    for number, each in enumerate(records, 1):
+    for number, record in enumerate(records, 1):
         prefix = f"Launch {number}: " if len(records) > 1 else ""
-        if each.start_error:
-            yield f"{prefix}No workers were started: {printable(each.start_error)}"
-        yield from (prefix + printable(text) for text in each.warnings.values())
+        if record.start_error:
+            yield f"{prefix}No workers were started: {printable(record.start_error)}"
+        yield from (prefix + printable(text) for text in record.warnings.values())
 
 
 def _is_listed(incident: Incident, launch: LaunchRecord) -> bool:
@@ -199,10 +199,12 @@ def _is_listed(incident: Incident, launch: LaunchRecord) -> bool:
 
 def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
     step = 0
-    for each in records:
+    for record in records:
         # A launch that never trained has left the job where it was.
-        first, step = (step, each.step or step) if each.first_step is None else (each.first_step, each.step)
-        yield Launch(each.began_at, each.updated_at, each.outcome, first, step, each.history)
+        first, step = (
+            (step, record.step or step) if record.first_step is None else (record.first_step, record.step)
+        )
+        yield Launch(record.began_at, record.updated_at, record.outcome, first, step, record.history)
 
 
 def _charge_unsaved_steps(last: LaunchRecord) -> int:
@@ -219,7 +221,11 @@ def _charge_relaunch(
     before: LaunchRecord, after: LaunchRecord, keys: set[str], lost_s: float, steps: int
 ) -> None:
     """Charge the loss between two launches to the incidents that ended the first, which are in ``keys``."""
-    ending = [nth for nth, each in enumerate(before.incidents) if each.key in keys and not each.is_superseded]
+    ending = [
+        nth
+        for nth, incident in enumerate(before.incidents)
+        if incident.key in keys and not incident.is_superseded
+    ]
     if not ending:
         kind, cause = _ENDINGS[before.outcome]
         before.failures += kind == "failure"
@@ -242,17 +248,17 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
     texts: dict[tuple[str, str], list[str]] = {}
-    for each in incidents:
-        if (each.kind != "departure" or each.share_s >= DEPARTURE_COST_S_MIN) and (
-            each.kind != "stall" or each.share_s
+    for incident in incidents:
+        if (incident.kind != "departure" or incident.share_s >= DEPARTURE_COST_S_MIN) and (
+            incident.kind != "stall" or incident.share_s
         ):
-            text = each.root_cause or each.cause
-            line = "" if f"({each.line.partition(' ')[0]})" in text else each.line
+            text = incident.root_cause or incident.cause
+            line = "" if f"({incident.line.partition(' ')[0]})" in text else incident.line
             key = _NUMBER.sub("0", _RANKS.sub("", _DETAILS.sub("", text))), line
-            cause = causes.setdefault(key, RootCause(text, each.line))
+            cause = causes.setdefault(key, RootCause(text, incident.line))
             texts.setdefault(key, []).append(text)
-            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
-            cause.hosts = sorted({*cause.hosts, *each.hosts})
+            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + incident.share_s
+            cause.hosts = sorted({*cause.hosts, *incident.hosts})
     for key, cause in causes.items():
         cause.cause = _common_text(texts[key])
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)

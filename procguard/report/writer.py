@@ -157,7 +157,7 @@ class RecordWriter:
         # Nodes that share this host cannot be told apart, so one's departure must not excuse another's loss.
         own = "departure", (socket.gethostname(),)
         with self._ledger.lock:
-            self._ledger.node_events.extend(each for each in events if (each.kind, each.hosts) != own)
+            self._ledger.node_events.extend(event for event in events if (event.kind, event.hosts) != own)
             self._ledger.add_node_events(self._ledger.journal.record, is_final=False)
 
     def _amend_final(self) -> None:

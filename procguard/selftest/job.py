@@ -83,11 +83,11 @@ class Job:
 
     def latest(self) -> list[Commit]:
         """Return each worker's last commit, in the order of the workers."""
-        by_worker = {each.worker: each for each in self.commits}
+        by_worker = {commit.worker: commit for commit in self.commits}
         return [by_worker[worker] for worker in sorted(by_worker)]
 
     def last_step(self) -> int:
-        return max((each.step for each in self.commits), default=0)
+        return max((commit.step for commit in self.commits), default=0)
 
     def wait(self, condition: Callable[[], bool]) -> None:
         deadline = min(self._deadline, time.monotonic() + self._wait_s)
@@ -112,7 +112,7 @@ class Job:
 
     def _add(self, commit: Commit) -> None:
         # ProcGuard retires a replica that has diverged, so a wait for it would only run out of time.
-        if not all(matches(commit, each) for each in self.commits if each.step == commit.step):
+        if not all(matches(commit, other) for other in self.commits if other.step == commit.step):
             raise JobFailed(f"two processes have different weights at step {commit.step}")
         self.commits.append(commit)
 

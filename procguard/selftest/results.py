@@ -43,17 +43,17 @@ def matches(commit: Commit, expected: Commit) -> bool:
 def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
     before = commits[: fault.first]
     after = commits[fault.first : fault.end]
-    times = sorted(each.at for each in (before[-1], *after))
+    times = sorted(commit.at for commit in (before[-1], *after))
     pause_s = max(later - earlier for earlier, later in pairwise(times)) - fault.idle_s
-    seen = {(each.worker, each.step) for each in before}
+    seen = {(commit.worker, commit.step) for commit in before}
     repeated = set()
-    for each in after:
-        if (each.worker, each.step) in seen:
-            repeated.add(each.step)
-        seen.add((each.worker, each.step))
+    for commit in after:
+        if (commit.worker, commit.step) in seen:
+            repeated.add(commit.step)
+        seen.add((commit.worker, commit.step))
     detail = f"pause {pause_s:.1f} s, steps repeated: {len(repeated)}"
     # A job that loses its state still reaches the right weights, by training again.
-    if any(each.step == 1 for each in after):
+    if any(commit.step == 1 for commit in after):
         return Row(mode, fault.name, "failed", f"{detail}, training started over")
     if repeated and (fault.name == PREEMPTION or (mode == REPLICAS and fault.name != KILL_ALL)):
         return Row(mode, fault.name, "failed", f"{detail}, expected none")
@@ -62,11 +62,11 @@ def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: S
 
 def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
     """Report the costs, which depend on the machine's load, and judge only the weights."""
-    own, plain = ([each for each in journal if each.phase == phase] for journal in (commits, reference))
+    own, plain = ([commit for commit in journal if commit.phase == phase] for journal in (commits, reference))
     if not (own and plain):
         return Row(mode, phase, "skipped", "not measured")
-    step_s, plain_s = (max(each.step_s for each in group) for group in (own, plain))
-    peak, plain_peak = (max(each.peak_bytes for each in group) for group in (own, plain))
+    step_s, plain_s = (max(commit.step_s for commit in group) for group in (own, plain))
+    peak, plain_peak = (max(commit.peak_bytes for commit in group) for group in (own, plain))
     detail = (
         f"step {step_s / plain_s:.2f}x ({step_s * 1000:.0f} ms), "
         f"memory {peak / plain_peak:.2f}x ({peak >> 20} MiB)"
@@ -77,10 +77,10 @@ def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequ
 def _judge_weights(
     mode: str, check: str, detail: str, commits: Sequence[Commit], reference: Sequence[Commit]
 ) -> Row:
-    by_step = {each.step: each for each in reference}
-    for each in commits:
-        if (expected := by_step.get(each.step)) is None:
-            return Row(mode, check, "failed", f"{detail}, plain PyTorch did not reach step {each.step}")
-        if not matches(each, expected):
-            return Row(mode, check, "failed", f"{detail}, weights differ at step {each.step}")
+    by_step = {commit.step: commit for commit in reference}
+    for commit in commits:
+        if (expected := by_step.get(commit.step)) is None:
+            return Row(mode, check, "failed", f"{detail}, plain PyTorch did not reach step {commit.step}")
+        if not matches(commit, expected):
+            return Row(mode, check, "failed", f"{detail}, weights differ at step {commit.step}")
     return Row(mode, check, "ok", f"{detail}, weights match")

@@ -41,7 +41,7 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
         with plain.training(plan):
             plain.wait_for_exit(0)
     except JobFailed as error:
-        if not any(each.phase for each in plain.commits):
+        if not any(commit.phase for commit in plain.commits):
             yield Row(PLAIN, "eager", "failed", str(error))
         elif isinstance(error, OutOfTime):
             yield Row(PLAIN, "compiled", "skipped", str(error))
@@ -102,7 +102,7 @@ class _Trial:
                 return
             for phase in ("eager",) if plan.compile_backend == "none" else ("eager", "compiled"):
                 self._begin(phase)
-                job.wait(lambda: any(each.phase == self._check for each in job.commits))
+                job.wait(lambda: any(commit.phase == self._check for commit in job.commits))
             job.wait_for_exit(0)
 
     def rows(self, reference: list[Commit]) -> list[Row]:
@@ -130,15 +130,18 @@ class _Trial:
     def _await_all_workers(self, step: int) -> None:
         job = self._job
         job.wait(
-            lambda: sum(each.has_all_workers and each.step >= step for each in job.latest()) == self._workers
+            lambda: (
+                sum(commit.has_all_workers and commit.step >= step for commit in job.latest())
+                == self._workers
+            )
         )
 
     def _kill(self) -> None:
         os.kill(self._job.latest()[-1].pid, signal.SIGKILL)
 
     def _kill_all(self) -> None:
-        for each in self._job.latest():
-            os.kill(each.pid, signal.SIGKILL)
+        for commit in self._job.latest():
+            os.kill(commit.pid, signal.SIGKILL)
 
     def _freeze(self) -> None:
         pid = self._job.latest()[0].pid

@@ -28,7 +28,7 @@ def check_storage(directory: Location) -> list[Row]:
     storage = storage_at(location, RETRY_S)
     rows = []
     ancestors = [location, *location.parents] if isinstance(location, Path) else []
-    created = [each for each in ancestors if not os.path.lexists(each)]
+    created = [ancestor for ancestor in ancestors if not os.path.lexists(ancestor)]
     try:
         for name, check in (("transfer", _transfer), ("lease", _contend)):
             try:

@@ -52,7 +52,7 @@ class Workload:
         return changes
 
     def _project(self) -> torch.Tensor:
-        flats = (each.detach().flatten().double() for each in self.model.parameters())
+        flats = (parameter.detach().flatten().double() for parameter in self.model.parameters())
         return torch.stack(
-            [(each * torch.arange(len(each), device=self.device).cos()).sum() for each in flats]
+            [(flat * torch.arange(len(flat), device=self.device).cos()).sum() for flat in flats]
         )

@@ -94,7 +94,9 @@ class _FirstChunks:
 
     def add(self, part: Part) -> None:
         rows = [
-            (each.key, each.group, each.file, each.record) for each in part.chunks if not any(each.offsets)
+            (chunk.key, chunk.group, chunk.file, chunk.record)
+            for chunk in part.chunks
+            if not any(chunk.offsets)
         ]
         self._by_rank[part.rank] = zlib.compress(msgpack.encode(rows))
 
@@ -147,7 +149,7 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
                     _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
                 )
         yield METADATA, b"".join(items)
-    records = first_chunks.find({(each.key, each.group) for each in aliases.values()})
+    records = first_chunks.find({(alias.key, alias.group) for alias in aliases.values()})
     for key, alias in aliases.items():
         origin = (0,) * len(alias.shape)
         nodes[key] = alias
@@ -254,7 +256,7 @@ def _object(module: str, name: str, state: Any) -> _Opcodes:
 
 
 def _items(mapping: dict[Any, Any]) -> bytes:
-    return b"".join(_emit(key) + _emit(each) for key, each in mapping.items())
+    return b"".join(_emit(key) + _emit(value) for key, value in mapping.items())
 
 
 def _emit(value: Any) -> bytes:

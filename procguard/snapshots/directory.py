@@ -418,7 +418,7 @@ class CheckpointDirectory:
 
         found = {}
         non_finite = set[str]()
-        sizes = {each.name: each.size for each in self.storage.entries(staged, "procguard-")}
+        sizes = {entry.name: entry.size for entry in self.storage.entries(staged, "procguard-")}
 
         def tail_of(rank: int) -> bytes:
             start = max(0, sizes.get(_index_file(rank), 0) - summaries.TAIL_BYTES)
@@ -433,21 +433,23 @@ class CheckpointDirectory:
                     non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
         if not summaries.proves_complete(found, part_of) and (key := missing_tensor([*map(part_of, ranks)])):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
-        if non_finite and len(non_finite) > sum(self.merits(each).non_finite for each in self.steps()[:1]):
+        if non_finite and len(non_finite) > sum(
+            self.merits(newest).non_finite for newest in self.steps()[:1]
+        ):
             _log.warning(
                 "The model has NaN or infinite values at step %d, such as in %r", part.step, min(non_finite)
             )
         is_large = (
-            sum(each.tensors + each.values for each in found.values()) > INLINE_ENTRIES_MAX
-            or max(each.values for each in found.values()) > INLINE_VALUES_MAX
+            sum(summary.tensors + summary.values for summary in found.values()) > INLINE_ENTRIES_MAX
+            or max(summary.values for summary in found.values()) > INLINE_VALUES_MAX
         )
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
         files = {} if is_large else dcp_files.write_metadata(map(part_of, ranks), new_file, progress)
         return _Manifest(
-            max(each.format for each in found.values()),
+            max(summary.format for summary in found.values()),
             part.step,
             time.time(),
-            {rank: each.crc32 for rank, each in found.items()},
+            {rank: summary.crc32 for rank, summary in found.items()},
             part.job,
             non_finite=len(non_finite),
             files=files,
@@ -553,7 +555,9 @@ class CheckpointDirectory:
     def _prune(self, published: int, keep: int) -> None:
         steps = self.steps()
         later = [step for step in steps if step > published]
-        if isinstance(self._layout, CommitLayout) and any(self._is_own(each, published) for each in later):
+        if isinstance(self._layout, CommitLayout) and any(
+            self._is_own(later_step, published) for later_step in later
+        ):
             # The writer of the later step may have deleted these files just before they were committed.
             self._layout.delete(published)
         else:

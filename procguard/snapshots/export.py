@@ -74,7 +74,7 @@ class ModelExport:
         chunks = chunks_by_tensor(checkpoint.parts)
         self.tensors: dict[str, _Tensor] = {}
         self.skipped: set[str] = set()
-        if not (parts := [each for each in checkpoint.parts if rank in (None, each.rank)]):
+        if not (parts := [part for part in checkpoint.parts if rank in (None, part.rank)]):
             raise UsageError(
                 f"the checkpoint has no rank {rank}; pass a --rank from {checkpoint.parts[0].rank} to "
                 f"{checkpoint.parts[-1].rank}"
@@ -88,7 +88,7 @@ class ModelExport:
 
     def write(self, file: BinaryIO, on_progress: OnProgress) -> None:
         """Write the file, with at most one tensor in memory. Raises ``Damaged`` for a wrong checksum."""
-        ordered = sorted(self.tensors.items(), key=lambda each: -each[1].item_bytes)  # keeps them aligned
+        ordered = sorted(self.tensors.items(), key=lambda item: -item[1].item_bytes)  # keeps them aligned
         header: dict[str, object] = {"__metadata__": {"format": "pt", "step": str(self._checkpoint.step)}}
         done = total = 0
         for key, tensor in ordered:
@@ -118,7 +118,7 @@ class ModelExport:
 
     def _bytes_of(self, tensor: _Tensor) -> Iterator[memoryview]:
         shape = tensor.node.shape
-        chunks = sorted(tensor.chunks, key=lambda each: each[1].offsets)
+        chunks = sorted(tensor.chunks, key=lambda item: item[1].offsets)
         if all(list(chunk.sizes[1:]) == shape[1:] for _, chunk in chunks):
             for rank, chunk in chunks:
                 yield from self._checkpoint.read(rank, chunk)

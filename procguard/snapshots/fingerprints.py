@@ -124,8 +124,8 @@ def compare(
     if first.has_raised and not first.updates:
         excused.add(DATA)
     result.may_have_other_data = DATA in excused and DATA in result.different
-    result.uncertain += [each for each in result.different if each in excused]
-    result.different = [each for each in result.different if each not in excused]
+    result.uncertain += [name for name in result.different if name in excused]
+    result.different = [name for name in result.different if name not in excused]
     return result
 
 
@@ -198,10 +198,14 @@ def _distance(old: Sequence[float], new: Sequence[float]) -> float:
 def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = False) -> tuple[str, bool]:
     """Return the line for a resume from ``step``, and whether it reports a difference."""
     differing = {
-        name: [rank for rank, each in enumerate(by_rank) if name in each.different] for name in _DIFFERENCES
+        name: [rank for rank, comparison in enumerate(by_rank) if name in comparison.different]
+        for name in _DIFFERENCES
     }
     # A corrupt batch can explain the failure of one rank, but not other data on several.
-    if len(suspects := [rank for rank, each in enumerate(by_rank) if each.may_have_other_data]) > 1:
+    if (
+        len(suspects := [rank for rank, comparison in enumerate(by_rank) if comparison.may_have_other_data])
+        > 1
+    ):
         differing[DATA] = sorted({*differing[DATA], *suspects})
     for name, (effect, fix) in _DIFFERENCES.items():
         if ranks := differing[name]:
@@ -213,9 +217,11 @@ def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = Fals
 
 
 def _agreement(step: int, by_rank: Sequence[Comparison]) -> str:
-    compared = [each for each in by_rank if each.is_whole_step] or [each for each in by_rank if each.equal]
-    noise = max(each.noise for each in by_rank)
-    unproven = {name for each in by_rank for name in each.uncertain}
+    compared = [comparison for comparison in by_rank if comparison.is_whole_step] or [
+        comparison for comparison in by_rank if comparison.equal
+    ]
+    noise = max(comparison.noise for comparison in by_rank)
+    unproven = {name for comparison in by_rank for name in comparison.uncertain}
     unproven.update((GRADIENTS, UPDATE) if noise else ())
     equal = [name for name in _DIFFERENCES if name not in unproven and all(name in c.equal for c in compared)]
     if not (compared and equal):

@@ -134,7 +134,7 @@ def decode(node: Any, load: Any) -> Any:
         return node
     tag, *fields = node
     if tag in SEQUENCES:
-        return SEQUENCES[tag](decode(each, load) for each in fields)
+        return SEQUENCES[tag](decode(field, load) for field in fields)
     if tag in MAPPINGS:
         pairs = zip(fields[::2], fields[1::2], strict=True)
         return MAPPINGS[tag]({decode(key, load): decode(value, load) for key, value in pairs})
@@ -158,11 +158,11 @@ def skeleton(part: Part) -> Any:
 def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     """Flatten a result of ``skeleton`` into (path, value) pairs, as ``torch.distributed.checkpoint`` does."""
     if isinstance(value, dict):
-        for key, each in value.items():
-            yield from leaves(each, (*path, str(key)))
+        for key, item in value.items():
+            yield from leaves(item, (*path, str(key)))
     elif not isinstance(value, TensorNode) and _is_container(value):
-        for index, each in enumerate(value):
-            yield from leaves(each, (*path, index))
+        for index, item in enumerate(value):
+            yield from leaves(item, (*path, index))
     else:
         yield path, value
 
@@ -176,9 +176,9 @@ def _is_container(value: Any, flatten_all_dicts: bool = True) -> bool:
     if isinstance(value, TensorNode):
         return True
     if isinstance(value, dict):
-        return flatten_all_dicts or any(_is_container(each, False) for each in value.values())
+        return flatten_all_dicts or any(_is_container(item, False) for item in value.values())
     if isinstance(value, (list, tuple)):
-        return any(_is_container(each, flatten_all_dicts and isinstance(value, list)) for each in value)
+        return any(_is_container(item, flatten_all_dicts and isinstance(value, list)) for item in value)
     return False
 
 

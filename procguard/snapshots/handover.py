@@ -85,10 +85,12 @@ def await_handovers(
     """Wait until ``is_done``, or until the needed markers are gone. Returns False if their writes stall."""
     seen = None
     changed_at = time.monotonic()
-    while needed := {path: each for path, each in markers(directory).items() if is_needed(each)}:
+    while needed := {path: marker for path, marker in markers(directory).items() if is_needed(marker)}:
         if is_done():
             break
-        files = directory.staging_versions(lambda name: any(each.session in name for each in needed.values()))
+        files = directory.staging_versions(
+            lambda name: any(marker.session in name for marker in needed.values())
+        )
         if (needed, files) != seen:
             seen = (needed, files)
             changed_at = time.monotonic()

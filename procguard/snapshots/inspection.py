@@ -69,7 +69,10 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
     """Describe a checkpoint. Only its manifest is verified."""
     try:
         place = directory.place_of(step)
-        time, size = directory.published_at(step), sum(each.size for each in directory.storage.entries(place))
+        time, size = (
+            directory.published_at(step),
+            sum(entry.size for entry in directory.storage.entries(place)),
+        )
         finished = has_finished(directory, step) or (False if directory.can_record_end(step) else None)
         non_finite = bool(directory.merits(step).non_finite)
         return Summary(
@@ -117,8 +120,8 @@ class StoredCheckpoint:
         """Check all checksums, and that the files that only ``dcp.load`` reads are present or deferred."""
         if key := missing_tensor(self.parts):
             raise Damaged(f"part of {key!r} is missing")
-        sizes = {each.name: each.size for each in self._directory.storage.entries(self._place)}
-        chunks = {(part.rank, each.file, each.start): each for part in self.parts for each in part.chunks}
+        sizes = {entry.name: entry.size for entry in self._directory.storage.entries(self._place)}
+        chunks = {(part.rank, chunk.file, chunk.start): chunk for part in self.parts for chunk in part.chunks}
         is_deferred = self._directory.lacks_dcp_files(self.step)
         needed = {} if is_deferred else {dcp_files.METADATA: 1, dcp_files.NON_TENSOR_FILE: 1}
         for (rank, number, _), chunk in chunks.items():
@@ -130,7 +133,7 @@ class StoredCheckpoint:
         if not is_deferred:
             self._directory.verify_dcp_files(self._place)
         done = 0
-        total = sum(each.length for each in chunks.values())
+        total = sum(chunk.length for chunk in chunks.values())
         for position in sorted(chunks):
             for piece in self.read(position[0], chunks[position]):
                 on_progress(done := done + len(piece), total)

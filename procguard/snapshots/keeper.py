@@ -5,7 +5,7 @@ from __future__ import annotations
 from procguard.aliases import reexport
 from procguard.snapshots.server import client, core, messages
 
-reexport(__name__, tuple(f"snapshots.server.{each}" for each in ("writer", "client", "core", "messages")))
+reexport(__name__, tuple(f"snapshots.server.{module}" for module in ("writer", "client", "core", "messages")))
 
 # Type checkers do not see what ``reexport`` adds.
 SnapshotKeeper = core.SnapshotServer

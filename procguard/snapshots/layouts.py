@@ -128,9 +128,9 @@ class RenameLayout:
 
     def unpublished(self) -> set[tuple[int, str]]:
         """Return the step and snapshot of each checkpoint that was begun and never published."""
-        names = (each for each in self._storage.names(STAGING) if not each.endswith(".tmp"))
+        names = (name for name in self._storage.names(STAGING) if not name.endswith(".tmp"))
         matches = filter(None, map(STAGED.fullmatch, names))
-        return {(int(each[1]), each[2]) for each in matches if not each[2].startswith("expired-")}
+        return {(int(match[1]), match[2]) for match in matches if not match[2].startswith("expired-")}
 
     def new_file(
         self, step: int, snapshot: str, name: str, size: int = 0
@@ -232,13 +232,15 @@ class CommitLayout:
         """Keep the object, because it leads ``remove_staged`` to the files."""
 
     def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
-        return {each.name: each.version for each in self._storage.entries(STAGING) if is_relevant(each.name)}
+        return {
+            entry.name: entry.version for entry in self._storage.entries(STAGING) if is_relevant(entry.name)
+        }
 
     def unpublished(self) -> set[tuple[int, str]]:
         matches = filter(None, map(STAGED.fullmatch, self._storage.names(STAGING)))
-        begun = {(int(each[1]), each[2].rpartition(".")[0]) for each in matches}
+        begun = {(int(match[1]), match[2].rpartition(".")[0]) for match in matches}
         # A directory with a manifest may have been published, and then set aside or deleted.
-        return {each for each in begun if MANIFEST not in self._storage.names(self.staged(*each))}
+        return {attempt for attempt in begun if MANIFEST not in self._storage.names(self.staged(*attempt))}
 
     @contextmanager
     def new_file(self, step: int, snapshot: str, name: str, size: int = 0) -> Iterator[BinaryIO]:
@@ -272,7 +274,7 @@ class CommitLayout:
 
     def remove_staged(self, is_unwanted: IsUnwanted) -> None:
         entries = self._storage.entries(STAGING)
-        now = max((each.modified for each in entries), default=0.0)  # on the server's clock
+        now = max((entry.modified for entry in entries), default=0.0)  # on the server's clock
         by_snapshot: dict[tuple[int, str], list[Entry]] = {}
         for entry in entries:
             if match := STAGED.fullmatch(entry.name):
@@ -281,13 +283,13 @@ class CommitLayout:
         for (step, snapshot), markers in by_snapshot.items():
             place = self.staged(step, snapshot)
             entry_name = self.entry_of(step)
-            is_expired = any(each.name.endswith(".expired") for each in markers)
-            is_old = now - max(each.modified for each in markers) > ABANDONED_AFTER_S
+            is_expired = any(marker.name.endswith(".expired") for marker in markers)
+            is_old = now - max(marker.modified for marker in markers) > ABANDONED_AFTER_S
             if not (is_expired or entry_name in names or is_unwanted(step, snapshot, is_old)):
                 continue
             with suppress(OSError):
-                commits = [each for each in names if each.startswith(entry_name)]  # also those set aside
-                if any(place.encode() in self._storage.read(each, _COMMIT_BYTES_MAX) for each in commits):
+                commits = [name for name in names if name.startswith(entry_name)]  # also those set aside
+                if any(place.encode() in self._storage.read(commit, _COMMIT_BYTES_MAX) for commit in commits):
                     if is_expired and entry_name in names:
                         continue  # another writer is deleting it
                 elif is_expired or is_unwanted(step, snapshot, is_old):

@@ -54,7 +54,7 @@ class CheckpointOptions:
         ``checkpoint_dir``, ``checkpoint_every`` and ``keep_checkpoints`` default to the launcher's options.
         """
         settings = TrainerSettings.read()
-        values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
+        values = {option.name: arguments.pop(option.name, None) for option in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
         if (directory := given.pop("checkpoint_dir", settings.checkpoint_dir)) is None:
             if given:

@@ -165,7 +165,7 @@ def _check_bucket(directory: BucketUrl, job: Job) -> list[str]:
     stale = []
     watched = {}
     entries = storage.entries(OWNERS)
-    now = max((each.modified for each in entries), default=0.0)  # on the server's clock
+    now = max((entry.modified for entry in entries), default=0.0)  # on the server's clock
 
     def read(name: str) -> _Owner | None:
         with suppress(FileNotFoundError, ValueError, msgspec.DecodeError, RecursionError):

@@ -50,7 +50,7 @@ def is_milestone(step: int, every: int, steps: Iterable[int], merits: Callable[[
     """Whether ``step`` is the first checkpoint at or after a multiple of ``every``, which is 0 for none."""
     if not 0 < every <= step:
         return False
-    return not any(merits(each).is_milestone for each in steps if step - step % every <= each < step)
+    return not any(merits(earlier).is_milestone for earlier in steps if step - step % every <= earlier < step)
 
 
 def scan(

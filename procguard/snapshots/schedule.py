@@ -167,7 +167,7 @@ class Schedule:
             if agreed.lacks_memory:
                 buffer_to_release = last.copy_to
                 if not drop_mirrors:
-                    self.buffers = [each for each in self.buffers if each not in self._unallocated]
+                    self.buffers = [buffer for buffer in self.buffers if buffer not in self._unallocated]
                     self._unallocated.clear()
             else:
                 self.buffers.insert(0, last.copy_to)
@@ -187,7 +187,7 @@ class Schedule:
         if mirror:
             self._being_mirrored = copy_to
         if copy_to is not None:
-            self.buffers = [*(each for each in self.buffers if each != copy_to), copy_to]
+            self.buffers = [*(buffer for buffer in self.buffers if buffer != copy_to), copy_to]
             self._unallocated.discard(copy_to)
             self._copied_at = self._voted_at
             self._pace.copy_began(self._voted_at)
@@ -199,7 +199,7 @@ class Schedule:
     def next_buffer(self) -> int | None:
         """Return the oldest buffer that no rank is writing to disk, and that the mirrors do not depend on."""
         in_use = self._buffer_being_saved, self._mirrored, self._being_mirrored
-        return next((each for each in self.buffers if each not in in_use), None)
+        return next((buffer for buffer in self.buffers if buffer not in in_use), None)
 
     def _update_mirrors(self, agreed: Vote) -> bool:
         """Record the outcome of the mirror in progress. Returns whether to drop the mirrors."""

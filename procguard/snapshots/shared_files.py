@@ -58,13 +58,13 @@ class SharedFiles:
         self._read = read
         self._staged = staged
         self._new_file = new_file
-        self._pending = _distinct(each for each in part.chunks if each.is_frozen and not each.is_spare)
+        self._pending = _distinct(chunk for chunk in part.chunks if chunk.is_frozen and not chunk.is_spare)
         self.stored: dict[tuple[int, int], Chunk] = {}
         self.non_finite: set[str] = set()
         self._content_ids = part.content_ids
 
     def stage(self, read_previous: Callable[[], Previous | None]) -> None:
-        if sum(each.length for each in self._pending.values()) < SHARED_BYTES_MIN:
+        if sum(chunk.length for chunk in self._pending.values()) < SHARED_BYTES_MIN:
             return
         if (previous := read_previous()) is not None:
             unchanged = {key for key, _ in self._content_ids.items() & previous.part.content_ids.items()}
@@ -148,7 +148,7 @@ def _distinct(chunks: Iterable[Chunk]) -> dict[str, Chunk]:
 def _files_in(part: Part) -> dict[int, list[Chunk]]:
     """Return the chunks of each shared file."""
     files: dict[int, list[Chunk]] = {}
-    for chunk in _distinct(each for each in part.chunks if each.file).values():
+    for chunk in _distinct(chunk for chunk in part.chunks if chunk.file).values():
         files.setdefault(chunk.file, []).append(chunk)
     return files
 
@@ -157,7 +157,7 @@ def _is_untouched(path: Path, chunks: Sequence[Chunk], index: Path) -> bool:
     """Return whether a file has the size of its chunks, and is not newer than the index that lists them."""
     with suppress(OSError):
         status = path.stat()
-        has_size = status.st_size == sum(each.record[1] for each in chunks)
+        has_size = status.st_size == sum(chunk.record[1] for chunk in chunks)
         return has_size and status.st_mtime_ns <= index.stat().st_mtime_ns
     return False
 

@@ -182,7 +182,7 @@ class Snapshot(NamedTuple):
 
     @property
     def parts(self) -> list[Part]:
-        return [each.metadata.part for each in self.by_rank.values()]
+        return [sealed.metadata.part for sealed in self.by_rank.values()]
 
     @property
     def metadata(self) -> Index:
@@ -200,22 +200,22 @@ class Snapshot(NamedTuple):
 
     @property
     def is_suspect(self) -> bool:
-        return any(each.slot.resumes >= RESUMES_MAX for each in self.by_rank.values())
+        return any(sealed.slot.resumes >= RESUMES_MAX for sealed in self.by_rank.values())
 
     def write(self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None) -> bool:
         """Write this node's parts of the checkpoint. Returns whether all nodes' parts are now on disk."""
         done = [
             directory.write(
-                each.metadata.part,
-                partial(_read_with_progress, each, on_progress),
-                each.metadata.keep,
+                sealed.metadata.part,
+                partial(_read_with_progress, sealed, on_progress),
+                sealed.metadata.keep,
                 on_progress=on_progress,
             )
-            for each in self.by_rank.values()
+            for sealed in self.by_rank.values()
         ]
-        for rank, each in self.by_rank.items():
+        for rank, sealed in self.by_rank.items():
             with suppress(OSError):  # a resume works without it
-                if fingerprint := each.slot.fingerprint:
+                if fingerprint := sealed.slot.fingerprint:
                     directory.storage.put(fingerprint_file(rank), fingerprint)
         return any(done)
 
@@ -236,8 +236,10 @@ class Snapshot(NamedTuple):
             return _read_with_progress(held, on_progress, copy)
 
         done = [
-            directory.write(each.metadata.original_part, read, each.metadata.keep, on_progress=on_progress)
-            for each in mirror.by_rank.values()
+            directory.write(
+                sealed.metadata.original_part, read, sealed.metadata.keep, on_progress=on_progress
+            )
+            for sealed in mirror.by_rank.values()
         ]
         return any(done)
 
@@ -249,13 +251,13 @@ class Snapshot(NamedTuple):
             return False
         name = f"{self.name}-from-{min(self.by_rank)}"
         done = False
-        for each in self.by_rank.values():
-            chunks = tuple(replace(chunk, is_spare=False) for chunk in each.metadata.part.chunks)
-            part = replace(each.metadata.part, snapshot=name, chunks=chunks)
+        for sealed in self.by_rank.values():
+            chunks = tuple(replace(chunk, is_spare=False) for chunk in sealed.metadata.part.chunks)
+            part = replace(sealed.metadata.part, snapshot=name, chunks=chunks)
             done = directory.write(
                 part,
-                partial(_read_with_progress, each, on_progress),
-                each.metadata.keep,
+                partial(_read_with_progress, sealed, on_progress),
+                sealed.metadata.keep,
                 self.by_rank,
                 on_progress,
             )
@@ -277,8 +279,10 @@ def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
         part = held.metadata.part
         found.setdefault((part.snapshot, part.step), {})[part.rank] = held
     snapshots = [Snapshot(name, step, held) for (name, step), held in found.items()]
-    complete = [each for each in snapshots if each.by_rank.keys() >= set(each.metadata.neighbors)]
-    return sorted(complete, key=lambda each: (each.is_suspect, -each.step))
+    complete = [
+        snapshot for snapshot in snapshots if snapshot.by_rank.keys() >= set(snapshot.metadata.neighbors)
+    ]
+    return sorted(complete, key=lambda snapshot: (snapshot.is_suspect, -snapshot.step))
 
 
 def _read_with_progress(held: SealedSlot, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:

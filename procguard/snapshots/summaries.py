@@ -53,9 +53,9 @@ def summary_in(tail: bytes) -> PartSummary | None:
 
 def summarize(part: Part, crc32: int) -> PartSummary:
     entries = [value for _, value in leaves(skeleton(part))]
-    nodes = [each for each in entries if isinstance(each, TensorNode)]
-    own = {each.key: each for each in nodes if each.group == part.rank}  # several entries can share a tensor
-    stored = sum(_weight(each.key, each.group, each.offsets, each.sizes) for each in part.chunks)
+    nodes = [entry for entry in entries if isinstance(entry, TensorNode)]
+    own = {node.key: node for node in nodes if node.group == part.rank}  # several entries can share a tensor
+    stored = sum(_weight(chunk.key, chunk.group, chunk.offsets, chunk.sizes) for chunk in part.chunks)
     return PartSummary(
         crc32,
         format_of([part]),
@@ -63,7 +63,7 @@ def summarize(part: Part, crc32: int) -> PartSummary:
         values=len(entries) - len(nodes),
         has_non_finite=bool(part.non_finite),
         balance=(stored - sum(map(_whole_weight, own.values()))) % _PRIME,
-        foreign=sum(_whole_weight(each) for each in nodes if each.group != part.rank) % _PRIME,
+        foreign=sum(_whole_weight(node) for node in nodes if node.group != part.rank) % _PRIME,
     )
 
 
@@ -72,13 +72,13 @@ def proves_complete(summaries: Mapping[int, PartSummary], part_of: Callable[[int
 
     @lru_cache(maxsize=16)
     def tensors_of(rank: int) -> set[tuple[int, str, tuple[int, ...]]]:
-        nodes = (each for _, each in leaves(skeleton(part_of(rank))) if isinstance(each, TensorNode))
-        return {(each.group, each.key, tuple(each.shape)) for each in nodes}
+        nodes = (leaf for _, leaf in leaves(skeleton(part_of(rank))) if isinstance(leaf, TensorNode))
+        return {(node.group, node.key, tuple(node.shape)) for node in nodes}
 
-    if sum(each.balance for each in summaries.values()) % _PRIME:
+    if sum(summary.balance for summary in summaries.values()) % _PRIME:
         return False
     # The balance omits a tensor that the lowest rank of its group lacks. Most ranks share their ``foreign``.
-    examples = {each.foreign: rank for rank, each in summaries.items() if each.foreign}
+    examples = {summary.foreign: rank for rank, summary in summaries.items() if summary.foreign}
     return all(
         group in summaries and (group, key, shape) in tensors_of(group)
         for rank in examples.values()

@@ -42,7 +42,7 @@ def free_space(directory: CheckpointDirectory, part: Part, *, is_only_write: boo
 
     @cache
     def writing() -> set[str]:
-        return running_sessions(path) | {each.session for each in markers(directory).values()}
+        return running_sessions(path) | {marker.session for marker in markers(directory).values()}
 
     def is_dead(name: str) -> bool:
         return session_of(name) != own and writing().isdisjoint((session_of(name), ""))

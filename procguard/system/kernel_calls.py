@@ -79,7 +79,7 @@ def sched_getaffinity() -> set[int]:
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)  # noqa: TID251
     with open("/proc/thread-self/status", "rb") as status:
-        (line,) = [each for each in status if each.startswith(b"Cpus_allowed:")]
+        (line,) = [line for line in status if line.startswith(b"Cpus_allowed:")]
     mask = int(line.split()[1].replace(b",", b""), 16)
     return {core for core in range(mask.bit_length()) if mask >> core & 1}
 
@@ -188,7 +188,7 @@ def _call(function: str, *arguments: int | bytes) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     if not hasattr(libc, function):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    sized = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    sized = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
     result = int(getattr(libc, function)(*sized))
     if result < 0:
         raise OSError(number := ctypes.get_errno(), os.strerror(number))

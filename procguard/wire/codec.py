@@ -208,14 +208,14 @@ def _known_fields(value: Any, hint: Any) -> Any:
     if origin is Annotated:
         return _known_fields(value, arguments[0])
     if origin in (Union, UnionType):  # every union in a message has the form ``X | None``
-        (inner,) = [each for each in arguments if each is not type(None)]
+        (inner,) = [argument for argument in arguments if argument is not type(None)]
         return _known_fields(value, inner)
     if origin is tuple:
         kinds = arguments[:1] * len(value) if arguments[1:] == (...,) else arguments
         return [*map(_known_fields, value, kinds), *value[len(kinds) :]]
     if hasattr(hint, "_fields"):
         return [
-            _known_fields(each, of_field) for each, of_field in zip(value, _field_types(hint), strict=False)
+            _known_fields(item, of_field) for item, of_field in zip(value, _field_types(hint), strict=False)
         ]
     return value
 

@@ -58,7 +58,7 @@ def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
         return text + CHECKSUM_MARKER + _DIVERGED_LINE
     if reported.weighted is not None:  # an earlier release would not recognize a longer checksum line
         text = text.replace(WEIGHTED_MARKER, b"%b%016x" % (WEIGHTED_MARKER, reported.weighted), 1)
-    sums = " ".join([f"{each:016x}" for each in reported.sums])
+    sums = " ".join([f"{total:016x}" for total in reported.sums])
     after = "" if reported.healed_at is None else f" after {reported.healed_at}"
     return text + CHECKSUM_MARKER + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
 
@@ -71,7 +71,7 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:
         return data, None
-    sums = tuple([int(each, 16) for each in match[2].split()])
+    sums = tuple([int(digits, 16) for digits in match[2].split()])
     healed_at = None if match[3] is None else int(match[3])
     weighted = None
     if (found := _WEIGHTED_SUM.search(text)) and found[1]:
@@ -82,7 +82,7 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
 
 def all_weigh(participants: Sequence[Participant]) -> bool:
     """Return whether all members of a quorum compute and compare weighted checksums."""
-    return all(WEIGHTED_MARKER in each.data for each in participants)
+    return all(WEIGHTED_MARKER in participant.data for participant in participants)
 
 
 def has_diverged(participant: Participant) -> bool:
@@ -94,16 +94,16 @@ def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
     reported = [split_checksum(rank.data)[1] for rank in ranks]
     if DIVERGED in reported:
         return DIVERGED
-    known = [each for each in reported if each is not None]
+    known = [report for report in reported if report is not None]
     if len(known) < len(reported):
         return None
-    sums = tuple([one for each in known for one in each.sums])
-    healed_at = max([each.healed_at for each in known if each.healed_at is not None], default=None)
+    sums = tuple([one for report in known for one in report.sums])
+    healed_at = max([report.healed_at for report in known if report.healed_at is not None], default=None)
     weighted = None
-    if all(each.weighted is not None for each in known):
-        hashed = blake2b(repr([each.weighted for each in known]).encode(), digest_size=8)
+    if all(report.weighted is not None for report in known):
+        hashed = blake2b(repr([report.weighted for report in known]).encode(), digest_size=8)
         weighted = int.from_bytes(hashed.digest(), "big")
-    return StateChecksum(all(each.heals for each in known), sums, healed_at, weighted)
+    return StateChecksum(all(report.heals for report in known), sums, healed_at, weighted)
 
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
@@ -134,12 +134,14 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
 
 
 def is_verification(participants: Sequence[Participant]) -> bool:
-    reported = (split_checksum(each.data)[1] for each in participants)
-    return any(each is not None and each.healed_at is not None for each in reported)
+    reported = (split_checksum(participant.data)[1] for participant in participants)
+    return any(report is not None and report.healed_at is not None for report in reported)
 
 
 def outvoted_among(participants: Sequence[Participant], divergence: Divergence | None) -> tuple[str, ...]:
     """Return the replicas that differ from a strict majority in ``divergence``, or else did so earlier."""
     if divergence is not None and len(divergence.majority) > len(divergence.odd):
         return divergence.odd
-    return tuple([each.replica_id for each in participants if OUTVOTED_MARKER in each.data])
+    return tuple(
+        [participant.replica_id for participant in participants if OUTVOTED_MARKER in participant.data]
+    )

@@ -153,9 +153,9 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         result = super().prepare(*args, **kwargs)
-        for each in result if len(args) > 1 else [result]:
-            if isinstance(each, nn.Module) and each not in self._modules:
-                self._modules.append(each)  # FSDP2 bypasses prepare_model
+        for prepared in result if len(args) > 1 else [result]:
+            if isinstance(prepared, nn.Module) and prepared not in self._modules:
+                self._modules.append(prepared)  # FSDP2 bypasses prepare_model
         self._join()
         return result
 
@@ -227,8 +227,10 @@ class Accelerator(accelerate.Accelerator):
         return self._train_loader
 
     def _read_rates(self) -> Rates:
-        groups = [group for each in self._prepared_optimizers for group in each.param_groups]
-        positions = [getattr(each.scheduler, "last_epoch", None) for each in self._prepared_schedulers]
+        groups = [group for optimizer in self._prepared_optimizers for group in optimizer.param_groups]
+        positions = [
+            getattr(scheduler.scheduler, "last_epoch", None) for scheduler in self._prepared_schedulers
+        ]
         return positions, [float(group.get("lr") or 0) for group in groups]
 
     def register_for_checkpointing(self, *objects: Any) -> None:
@@ -248,12 +250,15 @@ class Accelerator(accelerate.Accelerator):
 
     def _parameters(self) -> list[Any]:
         return [
-            p for each in self._prepared_optimizers for group in each.param_groups for p in group["params"]
+            p
+            for optimizer in self._prepared_optimizers
+            for group in optimizer.param_groups
+            for p in group["params"]
         ]
 
     def _join(self) -> None:
         optimized = set(map(id, self._parameters()))
-        trained = [each for each in self._modules if optimized & set(map(id, each.parameters()))]
+        trained = [module for module in self._modules if optimized & set(map(id, module.parameters()))]
         if self._manager is not None or self._train_loader is None or not trained:
             return
         parts = self.gradient_accumulation_steps
@@ -379,10 +384,12 @@ class Accelerator(accelerate.Accelerator):
                 "optimizer.step() was called without a backward pass on the step's last batch; call "
                 "accelerator.backward(loss) for every batch, with 0 * loss to skip one"
             )
-        for each in models.not_averaged(self._parameters()):
-            raise unknown_parameter_error(each)
+        for parameter in models.not_averaged(self._parameters()):
+            raise unknown_parameter_error(parameter)
         is_scheduled = any(
-            "initial_lr" in group for each in self._prepared_optimizers for group in each.param_groups
+            "initial_lr" in group
+            for optimizer in self._prepared_optimizers
+            for group in optimizer.param_groups
         )
         if is_scheduled and not (self._prepared_schedulers or self._registered_objects):
             raise UsageError(
@@ -391,7 +398,7 @@ class Accelerator(accelerate.Accelerator):
             )
 
     def _registered_state(self) -> list[Any]:
-        return [each.state_dict() for each in self._registered_objects]
+        return [registered.state_dict() for registered in self._registered_objects]
 
     def _stateful_objects(self) -> dict[str, list[Any]]:
         """Return the objects to restore when healing or resuming.
@@ -399,7 +406,7 @@ class Accelerator(accelerate.Accelerator):
         The model and the first optimizer are omitted, because ProcGuard's ``prepare`` registers them.
         """
         return {
-            "optimizers": [each.optimizer for each in self._prepared_optimizers[1:]],
+            "optimizers": [optimizer.optimizer for optimizer in self._prepared_optimizers[1:]],
             "schedulers": self._prepared_schedulers,
             "scalers": [] if self.scaler is None else [self.scaler],
             REGISTERED_OBJECTS_KEY: self._registered_objects,
@@ -407,7 +414,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _healing_state(self) -> dict[str, Any]:
         state = {
-            name: [each.state_dict() for each in parts] for name, parts in self._stateful_objects().items()
+            name: [part.state_dict() for part in parts] for name, parts in self._stateful_objects().items()
         }
         return state | {"checkpoints": self.project_configuration.iteration}
 
@@ -571,4 +578,4 @@ class Accelerator(accelerate.Accelerator):
         """Return the models and optimizers if the script sharded a model without Accelerate's FSDP plugin."""
         if self.distributed_type == DistributedType.FSDP or not any(map(is_sharded, self._modules)):
             return None
-        return self._modules, [each.optimizer for each in self._prepared_optimizers]
+        return self._modules, [optimizer.optimizer for optimizer in self._prepared_optimizers]

@@ -30,4 +30,4 @@ def keep_latest(directory: Path, limit: int | None) -> None:
 
 def _sorted_checkpoints(directory: Path) -> list[Path]:
     found = {checkpoint_number(path): path for path in directory.glob("checkpoint_*")}
-    return [found[number] for number in sorted(each for each in found if each is not None)]
+    return [found[number] for number in sorted(candidate for candidate in found if candidate is not None)]

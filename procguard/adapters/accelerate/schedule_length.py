@@ -16,7 +16,7 @@ SMALLEST_LAST_FACTOR = 1e-30
 def schedule_length(scheduler: Any) -> int | None:
     """Return the length of a schedule, or None if it has no end or the end is unreadable."""
     if functions := getattr(scheduler, "lr_lambdas", None):
-        lengths = {_length_of_function(each) for each in functions}
+        lengths = {_length_of_function(function) for function in functions}
         return lengths.pop() if len(lengths) == 1 else None
     return _length_in(scheduler.state_dict())
 
@@ -47,8 +47,8 @@ def _first_zero(factor: Callable[[int], float]) -> int | None:
         return factor(count) <= 0 or factor(count + 1) > factor(count)
 
     powers = (1 << bit for bit in range(LENGTH_BITS_MAX))
-    start = next((each for each in powers if not is_past_decay(each)), None)
-    stop = next((each for each in powers if is_past_decay(each)), None)
+    start = next((power for power in powers if not is_past_decay(power)), None)
+    stop = next((power for power in powers if is_past_decay(power)), None)
     if start is None or stop is None:
         return None
     end = bisect_left(range(stop + 1), True, stop // 2, key=is_past_decay)

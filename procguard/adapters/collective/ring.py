@@ -344,9 +344,9 @@ class Ring:
 
 def _divided(arrays: Sequence[NDArray[Any]], segments: int) -> list[NDArray[Any]]:
     parts = []
-    for each in arrays:
-        size = segments * SEGMENT_BYTES_MAX // each.itemsize
-        parts += [each[start : start + size] for start in range(0, each.size or 1, size)]
+    for array in arrays:
+        size = segments * SEGMENT_BYTES_MAX // array.itemsize
+        parts += [array[start : start + size] for start in range(0, array.size or 1, size)]
     return parts
 
 

@@ -54,7 +54,7 @@ def _devices(arguments: Mapping[str, Any], replicas: int | None) -> Any:
     processes = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     total = (settings.group_world_size or 1) * (replicas or settings.num_replica_groups or 1)
     if isinstance(devices, str) and "," in devices:
-        devices = [int(each) for each in devices.split(",") if each.strip()]
+        devices = [int(device) for device in devices.split(",") if device.strip()]
     if str(devices) not in ("auto", "-1"):
         count = int(devices) if isinstance(devices, (int, str)) else len(devices)
         if count == processes:

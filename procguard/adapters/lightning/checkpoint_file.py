@@ -65,7 +65,7 @@ def _contains(path: str, mtime_ns: int, entry: tuple[Any, ...]) -> bool:
     window: deque[Any] = deque(maxlen=len(entry))
     try:
         with zipfile.ZipFile(path) as archive:
-            (member,) = [each for each in archive.infolist() if each.filename.endswith("/data.pkl")]
+            (member,) = [entry for entry in archive.infolist() if entry.filename.endswith("/data.pkl")]
             if member.compress_type != zipfile.ZIP_STORED:  # it could expand to any size
                 return False
             content = archive.read(member)

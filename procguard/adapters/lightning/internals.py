@@ -135,8 +135,8 @@ class TrainingLoops:
         trainer = self._trainer
         self._initial_modes = read_modes(trainer.lightning_module)
         rules = [
-            (each.state_key, each.patience, each.min_delta, each.stopping_threshold)
-            for each in trainer.early_stopping_callbacks
+            (callback.state_key, callback.patience, callback.min_delta, callback.stopping_threshold)
+            for callback in trainer.early_stopping_callbacks
         ]
         self._limits = repr((trainer.max_epochs, trainer.max_steps, rules))
 
@@ -164,7 +164,7 @@ class TrainingLoops:
         a higher limit continues it.
         """
         self._step_start_counters = self._counters()
-        reasons = {each.stopping_reason for each in self._trainer.early_stopping_callbacks}
+        reasons = {callback.stopping_reason for callback in self._trainer.early_stopping_callbacks}
         has_stopped = self._trainer.should_stop and reasons - {EarlyStoppingReason.NOT_STOPPED}
         self._early_stop = self._limits if has_stopped else None
         if not self._epoch.batch_progress.is_last_batch:
@@ -187,9 +187,9 @@ class TrainingLoops:
 
     def time_intervals(self) -> list[Interval]:
         found = [
-            Interval(each, "_last_time_checked", each._train_time_interval.total_seconds())
-            for each in self._trainer.callbacks
-            if isinstance(each, ModelCheckpoint) and each._train_time_interval is not None
+            Interval(callback, "_last_time_checked", callback._train_time_interval.total_seconds())
+            for callback in self._trainer.callbacks
+            if isinstance(callback, ModelCheckpoint) and callback._train_time_interval is not None
         ]
         if (seconds := self._trainer._val_check_time_interval) is not None:
             found.append(Interval(self._trainer, "_last_val_time", seconds))
@@ -197,9 +197,9 @@ class TrainingLoops:
 
     def validation_metrics(self) -> set[str]:
         """Return the names of all metrics that this replica or a peer has logged during validation."""
-        for each in self._epoch.val_loop._results.values():
+        for result in self._epoch.val_loop._results.values():
             self._validation_metrics.update(
-                _metric_name(each.meta, on_step) for on_step in (None, True, False)
+                _metric_name(result.meta, on_step) for on_step in (None, True, False)
             )
         return self._validation_metrics
 
@@ -221,7 +221,7 @@ class TrainingLoops:
             return bool(trained)
         interval = getattr(trainer, "val_check_interval", None)  # missing if it is a duration
         validates_last = interval == 1.0 and trainer.check_val_every_n_epoch == 1
-        if not after_validation and (not validates_last or any(each.on_epoch for each in trained)):
+        if not after_validation and (not validates_last or any(metric.on_epoch for metric in trained)):
             return True
         return self.has_validated and not _logged_metadata(self._epoch.val_loop._results, metric)
 
@@ -258,9 +258,9 @@ class TrainingLoops:
         state = self.healing_state()
         live = self._trainer.strategy.lightning_module_state_dict()
         replaced = {
-            name: each
-            for name, each in state["state_dict"].items()
-            if not _is_same_tensor(each, live.get(name))
+            name: tensor
+            for name, tensor in state["state_dict"].items()
+            if not _is_same_tensor(tensor, live.get(name))
         }
         return {name: part for name, part in state.items() if name not in MODEL_AND_OPTIMIZER_KEYS} | {
             REPLACED_WEIGHTS_KEY: replaced,
@@ -368,12 +368,14 @@ class TrainingLoops:
             if timer.time_remaining() <= 0 and self._fit._can_stop_early:
                 stop_all()
 
-        for each in self._trainer.callbacks:
-            if isinstance(each, Timer):
-                each._check_time_remaining = partial(check_time, each)
-            if isinstance(each, ModelCheckpoint):
-                each.file_exists = lambda path, _, each=each: is_path_taken(path, each._fs.exists(path))
-                each._save_topk_checkpoint = partial(save_best, each)
+        for callback in self._trainer.callbacks:
+            if isinstance(callback, Timer):
+                callback._check_time_remaining = partial(check_time, callback)
+            if isinstance(callback, ModelCheckpoint):
+                callback.file_exists = lambda path, _, callback=callback: is_path_taken(
+                    path, callback._fs.exists(path)
+                )
+                callback._save_topk_checkpoint = partial(save_best, callback)
 
     def restore_callbacks(self) -> None:
         for callback in self._trainer.callbacks:
@@ -505,8 +507,8 @@ def _logged_metadata(results: Any, metric: str) -> list[Any]:
 
     With several data loaders, ``metric`` must include Lightning's ``/dataloader_idx_N`` suffix.
     """
-    logged = [each.meta for each in results.values()]
-    return [each for each in logged if metric in map(partial(_metric_name, each), (None, True, False))]
+    logged = [result.meta for result in results.values()]
+    return [result for result in logged if metric in map(partial(_metric_name, result), (None, True, False))]
 
 
 def _metric_name(meta: Any, on_step: bool | None) -> str:

@@ -19,14 +19,14 @@ class LogDirectories:
     """
 
     def __init__(self, loggers: list[Any]) -> None:
-        self._loggers = [each for each in loggers if isinstance(each, (CSVLogger, TensorBoardLogger))]
-        self._is_auto_versioned = [not has_version(each) for each in self._loggers]
+        self._loggers = [logger for logger in loggers if isinstance(logger, (CSVLogger, TensorBoardLogger))]
+        self._is_auto_versioned = [not has_version(logger) for logger in self._loggers]
         self._began_at = time.time()
         self.has_committed = False
         """Whether this process has committed a step. Logs from before the first commit can be discarded."""
 
     def state_dict(self) -> list[int | str]:
-        return [each.version for each in self._loggers]
+        return [logger.version for logger in self._loggers]
 
     def load_state_dict(self, versions: list[int | str]) -> None:
         for logger, is_auto_versioned, version in zip(

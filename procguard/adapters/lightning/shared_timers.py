@@ -42,18 +42,18 @@ class SharedTimers:
         """Call before the commit, so that a failed exchange discards the step."""
         if self._intervals:
             pairs = zip(self._intervals, self._last, strict=True)
-            due = [float(monotonic() - last >= each.seconds) for each, last in pairs]
+            due = [float(monotonic() - last >= interval.seconds) for interval, last in pairs]
             self._votes = torch.tensor(due, device=device)
             manager.allreduce(self._votes, "sum").wait()
 
     def release(self, broadcast: Callable[[Any], Any]) -> None:
         """After the commit, trigger the events that are due. ``broadcast`` returns rank 0's value."""
         if self._intervals:
-            for each, votes in zip(self._intervals, broadcast(self._votes.tolist()), strict=True):
+            for interval, votes in zip(self._intervals, broadcast(self._votes.tolist()), strict=True):
                 if votes:
-                    setattr(each.owner, each.attribute, -inf)
+                    setattr(interval.owner, interval.attribute, -inf)
 
     def close(self) -> None:
         self.hold()
-        for each, last in zip(self._intervals, self._last, strict=True):
-            setattr(each.owner, each.attribute, last)
+        for interval, last in zip(self._intervals, self._last, strict=True):
+            setattr(interval.owner, interval.attribute, last)

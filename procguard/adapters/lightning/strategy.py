@@ -181,13 +181,13 @@ class ProcGuardStrategy(ReplicaStrategy):
         trainer = self._trainer
         if self._manager is None or trainer.max_epochs == -1 or trainer.train_dataloader is None:
             return estimate if self._estimated_total_steps is None else self._estimated_total_steps
-        loaders = [each.loader for each in self._loops.loaders()]
-        if any(each.is_streaming for each in loaders):
+        loaders = [entry.loader for entry in self._loops.loaders()]
+        if any(loader.is_streaming for loader in loaders):
             return estimate
-        orders = [each.sampler.order for each in loaders]
+        orders = [loader.sampler.order for loader in loaders]
         fixed = self._replica.options.global_batch_size
         replicas = 1 if fixed else self._expected_replicas()
-        sizes = [(each.dataset_size, fixed or each.share_size * replicas) for each in orders]
+        sizes = [(order.dataset_size, fixed or order.share_size * replicas) for order in orders]
         limit = trainer.limit_train_batches
         max_steps_per_epoch = limit // trainer.accumulate_grad_batches if isinstance(limit, int) else inf
         steps = count_steps(sizes, max(1, trainer.max_epochs), max_steps_per_epoch)
@@ -255,8 +255,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
             saved = {MANAGER_KEY: {"step": self._trainer.global_step, "batches_committed": batches}}
         resume(self.manager, saved[MANAGER_KEY])
-        for each, position in zip(self._loaders, saved.get(DATA_POSITIONS_KEY) or repeat({}), strict=False):
-            each.loader.load_state_dict(position)
+        for entry, position in zip(self._loaders, saved.get(DATA_POSITIONS_KEY) or repeat({}), strict=False):
+            entry.loader.load_state_dict(position)
 
     def _stop_all(self) -> None:
         self.manager.request_stop("job", "the Trainer's time limit was reached")
@@ -310,7 +310,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         Both depend on the step's quorum, which is known only after the batch was fetched.
         """
         self._writer.elect()
-        epochs = min(each.epochs_after_step for each in self._loaders)
+        epochs = min(loader.epochs_after_step for loader in self._loaders)
         is_last_of_step = self._has_global_batch or self._has_all_batches
         ends_epoch = epochs > self._loops.epochs_done or self._ends_schedule
         self._loops.set_last_batch(is_last_of_step and ends_epoch)
@@ -325,7 +325,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _has_all_batches(self) -> bool:
-        return all(each.loader.sampler.has_all_batches for each in self._loaders)
+        return all(loader.loader.sampler.has_all_batches for loader in self._loaders)
 
     # --- the step -----------------------------------------------------------------------------------
 
@@ -423,13 +423,13 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._loops.has_validated = True
 
     def _reject_replica_local_metrics(self) -> None:
-        plateaus = [each for each in self.lr_scheduler_configs if each.reduce_on_plateau]
-        for each in (*plateaus, *self._trainer.early_stopping_callbacks):
-            is_plateau = each in plateaus
+        plateaus = [config for config in self.lr_scheduler_configs if config.reduce_on_plateau]
+        for monitoring in (*plateaus, *self._trainer.early_stopping_callbacks):
+            is_plateau = monitoring in plateaus
             component = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
-            if self._loops.monitors_training_metric(each, is_plateau):
+            if self._loops.monitors_training_metric(monitoring, is_plateau):
                 raise UsageError(
-                    f"{component} monitors {each.monitor!r}, a training metric that differs between "
+                    f"{component} monitors {monitoring.monitor!r}, a training metric that differs between "
                     "replicas. Monitor a metric that validation_step logs"
                 )
 
@@ -476,7 +476,7 @@ class ProcGuardStrategy(ReplicaStrategy):
                 warn_save_skipped(filepath)
             return
         checkpoint[MANAGER_KEY] = self._manager.state_dict()
-        checkpoint[DATA_POSITIONS_KEY] = [each.loader.state_dict() for each in self._loaders]
+        checkpoint[DATA_POSITIONS_KEY] = [loader.loader.state_dict() for loader in self._loaders]
         self._writer.save(
             filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
         )

@@ -25,33 +25,36 @@ class CallbackState:
 
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
-        self._parameter_ids = {id(each) for each in trainer.model.parameters()}
+        self._parameter_ids = {id(parameter) for parameter in trainer.model.parameters()}
         """A callback may reference the model, but parameter updates do not count as callback state."""
-        self._saved = [each for each in callbacks if _has_state_dict(each)]
+        self._saved = [callback for callback in callbacks if _has_state_dict(callback)]
         self._watched = [
-            each
-            for each in callbacks
-            if each not in self._saved
-            and not isinstance(each, ExportableState)
-            and type(each).__module__.partition(".")[0] not in ("transformers", "procguard")
+            callback
+            for callback in callbacks
+            if callback not in self._saved
+            and not isinstance(callback, ExportableState)
+            and type(callback).__module__.partition(".")[0] not in ("transformers", "procguard")
         ]
         self._initial: dict[int, dict[str, Any]] = {}
         self._has_trained = False
         self._began_at = time.time()
-        self._tensorboard_callbacks = [each for each in callbacks if _has_timestamped_log_dir(each)]
-        for each in self._tensorboard_callbacks:
-            each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
+        self._tensorboard_callbacks = [
+            callback for callback in callbacks if _has_timestamped_log_dir(callback)
+        ]
+        for board in self._tensorboard_callbacks:
+            board.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
 
     def state_dict(self) -> dict[str, Any]:
         states = {
-            f"{index} {type(each).__name__}": each.state_dict() for index, each in enumerate(self._saved)
+            f"{index} {type(callback).__name__}": callback.state_dict()
+            for index, callback in enumerate(self._saved)
         }
-        return {"states": states, "runs": [each.logging_dir for each in self._tensorboard_callbacks]}
+        return {"states": states, "runs": [callback.logging_dir for callback in self._tensorboard_callbacks]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for index, each in enumerate(self._saved):
-            if (name := f"{index} {type(each).__name__}") in state["states"]:
-                each.load_state_dict(state["states"][name])
+        for index, callback in enumerate(self._saved):
+            if (name := f"{index} {type(callback).__name__}") in state["states"]:
+                callback.load_state_dict(state["states"][name])
         for board, directory in zip(self._tensorboard_callbacks, state["runs"], strict=False):
             if board.tb_writer is not None and (board.logging_dir != directory or not self._has_trained):
                 board.tb_writer.close()
@@ -79,9 +82,9 @@ class CallbackState:
 def is_out_of_patience(trainer: Any) -> bool:
     """Other callbacks do not count: one that stops at a time limit expects the next run to continue."""
     return any(
-        each.early_stopping_patience_counter >= max(1, each.early_stopping_patience)
-        for each in trainer.callback_handler.callbacks
-        if isinstance(each, EarlyStoppingCallback)
+        callback.early_stopping_patience_counter >= max(1, callback.early_stopping_patience)
+        for callback in trainer.callback_handler.callbacks
+        if isinstance(callback, EarlyStoppingCallback)
     )
 
 

@@ -63,19 +63,19 @@ class Generations:
     def load(self, buffers: list[Any]) -> None:
         device = self._trainer.args.device
         self._inputs = {}
-        self._buffers = {(lane, number): send_to_device(each, device) for lane, number, each in buffers}
+        self._buffers = {(lane, number): send_to_device(batch, device) for lane, number, batch in buffers}
 
     def _with_job_tokens(self, inputs: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
         """Replace each lane's token count, which normalizes the loss, with the mean over all lanes."""
-        if not all(TOKENS in each for each in inputs.values()):
-            return [dict(each) for each in inputs.values()]
+        if not all(TOKENS in batch for batch in inputs.values()):
+            return [dict(batch) for batch in inputs.values()]
         layout = self._order.layout
         parts = [share // layout.lanes % layout.accumulation for share in inputs]
         sums = torch.zeros(2, layout.accumulation, device=self._trainer.args.device)
         if self._schedule.contributes:
-            for part, each in zip(parts, inputs.values(), strict=True):
-                sums[0, part] += each[TOKENS]
+            for part, batch in zip(parts, inputs.values(), strict=True):
+                sums[0, part] += batch[TOKENS]
                 sums[1, part] += 1
         self._trainer.manager.allreduce(sums, "sum").wait()
         means = sums[0] / sums[1].clamp(min=1)
-        return [each | {TOKENS: means[part]} for part, each in zip(parts, inputs.values(), strict=True)]
+        return [batch | {TOKENS: means[part]} for part, batch in zip(parts, inputs.values(), strict=True)]

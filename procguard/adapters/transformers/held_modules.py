@@ -42,8 +42,8 @@ class HeldModules:
     def load_state_dict(self, state: dict[str, dict[str, torch.Tensor]]) -> None:
         if self._early is not None:
             self._early = {
-                name: {key: tensor.to("cpu", copy=True) for key, tensor in each.items()}
-                for name, each in state.items()
+                name: {key: tensor.to("cpu", copy=True) for key, tensor in tensors.items()}
+                for name, tensors in state.items()
             }
         for name, tensors in self._tensors().items():
             for key in tensors.keys() & state.get(name, {}).keys():
@@ -62,7 +62,7 @@ class HeldModules:
             torch.save(state, directory / FILE.format(rank=rank))
 
     def load(self, directory: Path, rank: int) -> None:
-        for path in (directory / FILE.format(rank=each) for each in (rank, 0)):
+        for path in (directory / FILE.format(rank=writer) for writer in (rank, 0)):
             if path.exists():
                 self.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
                 return
@@ -70,7 +70,9 @@ class HeldModules:
     def trained_outside_model(self) -> str | None:
         """Describe the optimizer's parameters that the model does not have, or return None."""
         groups = self._trainer.optimizer.param_groups
-        outside = {id(each) for group in groups for each in group["params"] if each.requires_grad}
+        outside = {
+            id(parameter) for group in groups for parameter in group["params"] if parameter.requires_grad
+        }
         if not (outside := outside - set(map(id, self._trainer.model.parameters()))):
             return None
         held = [(name, *item) for name, tensors in self._tensors().items() for item in tensors.items()]
@@ -82,9 +84,11 @@ class HeldModules:
         model = self._trainer.model
         found = dict[str, dict[str, torch.Tensor]]()
         modules = [
-            (name, each) for name, each in self._modules() if each not in (model, self._trainer.model_wrapped)
+            (name, module)
+            for name, module in self._modules()
+            if module not in (model, self._trainer.model_wrapped)
         ]
-        seen = {id(each) for each in (*model.parameters(), *model.buffers())} if modules else set()
+        seen = {id(tensor) for tensor in (*model.parameters(), *model.buffers())} if modules else set()
         for name, module in modules:
             for sharded in fsdp_modules(module):
                 sharded.reshard()

@@ -247,7 +247,7 @@ class BaseTrainer(Trainer):
 
 def dump_progress(trainer: Any) -> str:
     """Serialize the ``TrainerState`` and the callbacks' states as JSON, as Transformers does."""
-    names = [each.name for each in fields(trainer.state) if each.name not in LOCAL_FIELDS]
+    names = [field.name for field in fields(trainer.state) if field.name not in LOCAL_FIELDS]
     state = {name: getattr(trainer.state, name) for name in names}
     callbacks = [callback.state()["attributes"] for callback in _stateful_callbacks(trainer)]
     return json.dumps([state, callbacks], default=_to_json_value)
@@ -274,4 +274,6 @@ def _to_json_value(logged: Any) -> Any:
 
 
 def _stateful_callbacks(trainer: Any) -> list[Any]:
-    return [each for each in trainer.callback_handler.callbacks if isinstance(each, ExportableState)]
+    return [
+        callback for callback in trainer.callback_handler.callbacks if isinstance(callback, ExportableState)
+    ]

@@ -35,7 +35,7 @@ def gathers_negatives(trainer: Any) -> bool:
     """Return whether a loss of sentence-transformers compares each sample with those of all ranks."""
     loss = vars(trainer).get("loss")
     losses = loss.values() if isinstance(loss, dict) else [loss]
-    parts = (part for each in losses if hasattr(each, "modules") for part in each.modules())
+    parts = (part for loss in losses if hasattr(loss, "modules") for part in loss.modules())
     return any(getattr(part, "gather_across_devices", False) for part in parts)
 
 
@@ -46,4 +46,4 @@ def without_completion_logs(trainer: Any) -> AbstractContextManager[None]:
 
 
 def _inherits(value: Any, package: str, *names: str) -> bool:
-    return any(each.__module__.startswith(package) and each.__name__ in names for each in type(value).__mro__)
+    return any(base.__module__.startswith(package) and base.__name__ in names for base in type(value).__mro__)

@@ -11,8 +11,8 @@ from procguard.adapters.transformers.trainer import ProcGuardTrainer
 
 OWN_KEYWORDS = frozenset(
     name
-    for name, each in inspect.signature(ProcGuardTrainer.__init__).parameters.items()
-    if each.kind is each.KEYWORD_ONLY
+    for name, parameter in inspect.signature(ProcGuardTrainer.__init__).parameters.items()
+    if parameter.kind is parameter.KEYWORD_ONLY
 )
 
 
@@ -23,8 +23,8 @@ def fault_tolerant_class(cls: Any, options: Mapping[str, Any]) -> Any:
     """
     if issubclass(cls, ProcGuardTrainer):
         return cls
-    own = {name: each for name, each in options.items() if name in OWN_KEYWORDS}
-    own["manager"] = {name: each for name, each in options.items() if name not in own} | own.get(
+    own = {name: value for name, value in options.items() if name in OWN_KEYWORDS}
+    own["manager"] = {name: value for name, value in options.items() if name not in own} | own.get(
         "manager", {}
     )
 

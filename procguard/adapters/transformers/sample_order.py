@@ -35,9 +35,9 @@ class TrainerDraws:
         self.source = sampler
         self._seed = 0
         chain = list(sampler_chain(sampler))
-        self._shuffled = [each for each in chain if isinstance(each, RandomSampler)]
-        found = [getattr(each, "generator", None) for each in chain if each not in self._shuffled]
-        self._generators = [each for each in found if isinstance(each, torch.Generator)]
+        self._shuffled = [layer for layer in chain if isinstance(layer, RandomSampler)]
+        found = [getattr(layer, "generator", None) for layer in chain if layer not in self._shuffled]
+        self._generators = [generator for generator in found if isinstance(generator, torch.Generator)]
         self._initial = self._states()
         self._next = 0, self._initial
         """An epoch, and the generators' states at its start."""
@@ -55,33 +55,33 @@ class TrainerDraws:
         if self.starts is not None and (found := self.starts.find(key, first, epoch)):
             # ``set_state`` crashes on a view with an offset.
             first = found[0]
-            states = [each.clone() for each in found[1].split([*map(len, states)])]
-        for each in range(first, epoch + 1):
+            states = [state.clone() for state in found[1].split([*map(len, states)])]
+        for number in range(first, epoch + 1):
             if self.starts is not None:
-                self.starts.add(key, each, torch.cat(states))
-            items = self._pass(each, states)
+                self.starts.add(key, number, torch.cat(states))
+            items = self._pass(number, states)
             states = self._states()
         self._next = epoch + 1, states
         return items
 
     def _states(self) -> list[torch.Tensor]:
-        return [each.get_state() for each in self._generators]
+        return [generator.get_state() for generator in self._generators]
 
     def _pass(self, epoch: int, states: list[torch.Tensor]) -> list[Any]:
         for generator, state in zip(self._generators, states, strict=True):
             generator.set_state(state)
-        for each in sampler_chain(self.source):
-            if hasattr(each, "set_epoch"):
-                each.set_epoch(epoch)
-        originals = [each.generator for each in self._shuffled]
-        for each in self._shuffled:  # like Accelerate's ``SeedableRandomSampler``
-            each.generator = torch.Generator().manual_seed(self._seed + epoch)
+        for layer in sampler_chain(self.source):
+            if hasattr(layer, "set_epoch"):
+                layer.set_epoch(epoch)
+        originals = [shuffled.generator for shuffled in self._shuffled]
+        for shuffled in self._shuffled:  # like Accelerate's ``SeedableRandomSampler``
+            shuffled.generator = torch.Generator().manual_seed(self._seed + epoch)
         try:
             # A batch sampler may reuse its list.
             return [list(item) if isinstance(item, list) else item for item in self.source]
         finally:
-            for each, generator in zip(self._shuffled, originals, strict=True):
-                each.generator = generator
+            for shuffled, generator in zip(self._shuffled, originals, strict=True):
+                shuffled.generator = generator
 
 
 class TrainerOrder(CustomOrder):

@@ -49,7 +49,7 @@ class JobTotals:
         """Have the commit sum the step's token and FLOP counts. Unless it ``contributes``, add zeros."""
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
-        flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
+        flops = sum(float(trainer.floating_point_ops(batch)) for batch in batches)
         own = [tokens, flops, self._directory_hash, 1.0] if contributes else [0.0] * 4
         manager = trainer.manager
         self._step_counts = loop_of(manager).sum_at_commit(own)

@@ -345,7 +345,7 @@ class ProcGuardTrainer(BaseTrainer):
         batches: dict[int, list[Any]] = {}
         for lane, batch in zip(own, self._remaining_batches, strict=True):
             batches.setdefault(lane, []).append(batch)
-        counts = {lane: self.count_items(each, device) * len(batches) for lane, each in batches.items()}
+        counts = {lane: self.count_items(of_lane, device) * len(batches) for lane, of_lane in batches.items()}
         return [counts[lane] for lane in own]
 
     # --- the step -----------------------------------------------------------------------------------

@@ -50,7 +50,7 @@ class Weights:
             name
             for name, parameter in self._model.named_parameters(remove_duplicate=False)
             if not parameter.requires_grad
-            and any(hasattr(parameter, each) for each in BITSANDBYTES_PARAM_ATTRIBUTES)
+            and any(hasattr(parameter, attribute) for attribute in BITSANDBYTES_PARAM_ATTRIBUTES)
         }
 
 
@@ -60,7 +60,7 @@ def replacing_files(target: Path) -> Iterator[Path]:
     target.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".procguard-", dir=target) as name:
         yield (private := Path(name))
-        written = [each.relative_to(private) for each in private.rglob("*") if not each.is_dir()]
+        written = [path.relative_to(private) for path in private.rglob("*") if not path.is_dir()]
         for file in written:
             (target / file).parent.mkdir(parents=True, exist_ok=True)
             (private / file).replace(target / file)

@@ -30,10 +30,13 @@ def check_node(ctx: click.Context, *, timeout: str, json_wanted: bool) -> None:
     findings += hardware.check_ports() or [Finding(INFINIBAND, "-", "unknown", "no port found")]
     findings += hardware.check_product()
     if json_wanted:
-        checks = [each._asdict() for each in findings]
+        checks = [finding._asdict() for finding in findings]
         click.echo(json.dumps({"ok": not failures(findings), "checks": checks}, indent=2))
     else:
-        rows = [["CHECK", "DEVICE", "STATUS", "DETAIL"], *([*map(printable, each)] for each in findings)]
+        rows = [
+            ["CHECK", "DEVICE", "STATUS", "DETAIL"],
+            *([*map(printable, finding)] for finding in findings),
+        ]
         click.echo("\n".join(table(rows, indent="")))
     if failures(findings):
         ctx.exit(UNFIT_NODE)

@@ -119,7 +119,7 @@ class Hardware:
 
 
 def failures(findings: list[Finding]) -> list[Finding]:
-    return [each for each in findings if each.status == "failed"]
+    return [finding for finding in findings if finding.status == "failed"]
 
 
 def _has_nvml() -> bool:

@@ -78,10 +78,10 @@ class NodeChecks:
             findings += hardware.check_product()
         if self._commands.is_stopped:
             return ""
-        for each in findings:
-            if each.device == WHOLE_NODE and each.check not in self._skipped:
-                self._skipped.add(each.check)
-                _log.warning("Skipped the %s check: %s", each.check, each.detail)
+        for finding in findings:
+            if finding.device == WHOLE_NODE and finding.check not in self._skipped:
+                self._skipped.add(finding.check)
+                _log.warning("Skipped the %s check: %s", finding.check, finding.detail)
         # Without hardware to check, only the all-reduces can have retired this machine.
         has_ring = self._rendezvous and self._rendezvous.limits.max_nodes >= rules.RING_NODES_MIN
         return self._decide(failures(findings)) if findings or (has_ring and not self._round) else ""
@@ -118,7 +118,7 @@ class NodeChecks:
     def _decide(self, failed: list[Finding], is_isolated: bool = False) -> str:
         reason = clipped("; ".join(map(str, failed)))
         if job := self._job:
-            checks = tuple(sorted({each.check for each in failed}))
+            checks = tuple(sorted({finding.check for finding in failed}))
             report = CheckReport(job.job_id, job.nodes, *self._identity(), checks, reason, 0.0, is_isolated)
             answer = job.ask(report, self._commands)
             if answer and answer.decision is CheckDecision.RETIRE:
@@ -126,8 +126,8 @@ class NodeChecks:
             elif failed and not is_isolated:
                 why = "most nodes fail the same check" if answer else "no lighthouse compares it with others"
                 _log.warning("This node stays in the job, because %s: %s", why, reason)
-                for each in failed:
-                    self._hardware.ignore_port(each.device)
+                for finding in failed:
+                    self._hardware.ignore_port(finding.device)
                 return ""
         return reason and f"{reason}. Repair the node, or pass --builtin-checks off"
 

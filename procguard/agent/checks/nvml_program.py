@@ -53,7 +53,7 @@ def _read(index: int) -> Gpu:
             recovery_action=query(_recovery_action, handle),
             uncorrectable_errors=query(pynvml.nvmlDeviceGetTotalEccErrors, handle, *counter),
             has_failed_remap=None if rows is None else bool(rows[3]),
-            mig_devices=tuple(query(pynvml.nvmlDeviceGetUUID, each) or "" for each in devices),
+            mig_devices=tuple(query(pynvml.nvmlDeviceGetUUID, device) or "" for device in devices),
         )
     return gpu._replace(fault=next((_FAULTS[code] for code in errors if code in _FAULTS), ""))
 

@@ -26,7 +26,7 @@ def count_wrong(device: str) -> int | str:
     wrong = 0
     try:
         for dtype in (torch.float32,) if device == "cpu" else (torch.float32, torch.float16):
-            first, second = (each.repeat(tiles, 1).to(device, dtype) for each in (left, right))
+            first, second = (matrix.repeat(tiles, 1).to(device, dtype) for matrix in (left, right))
             for _ in range(REPEATS):
                 wrong += not torch.equal(torch.mm(first, second.T).cpu().float(), expected)
     except (RuntimeError, AssertionError) as error:  # a build without CUDA raises AssertionError

@@ -91,7 +91,7 @@ def _find_by_uuid(gpus: Sequence[Gpu], name: str) -> list[Gpu]:
         return []
     if name.startswith("MIG-GPU-"):  # MIG-<the GPU's UUID>/<instance>/<instance>, before driver 470
         name = name.removeprefix("MIG-").partition("/")[0]
-    matches = [gpu for gpu in gpus if any(each.startswith(name) for each in (gpu.uuid, *gpu.mig_devices))]
+    matches = [gpu for gpu in gpus if any(uuid.startswith(name) for uuid in (gpu.uuid, *gpu.mig_devices))]
     # A lost GPU no longer reports its UUID or its MIG devices.
     return matches or [next((gpu for gpu in gpus if gpu.fault or gpu.is_unreachable), Gpu())]
 
@@ -104,7 +104,7 @@ def uses_port(name: str, environment: Mapping[str, str]) -> bool:
     excludes = listed.startswith("^")
     is_exact = listed.removeprefix("^").startswith("=")
     adapter, _, port = name.rpartition(":")
-    entries = [f"{each}:".split(":")[:2] for each in listed.lstrip("^=").split(",") if each]
+    entries = [f"{entry}:".split(":")[:2] for entry in listed.lstrip("^=").split(",") if entry]
     is_listed = not entries or any(
         (adapter == prefix if is_exact else adapter.startswith(prefix)) and number in ("", port)
         for prefix, number in entries

@@ -54,7 +54,7 @@ def _launch_config(line: CommandLine, environment: Mapping[str, str]) -> LaunchC
     if backend == "c10d" and options["from_slurm"] and not options["rdzv_endpoint"]:
         backend = "static"  # Slurm provides the master address and the node ranks
     ignores_master = options["standalone"] or (most == 1 and options["master_port"] is None)
-    same = {each.name: options[each.name] for each in fields(LaunchConfig) if each.name in options}
+    same = {field.name: options[field.name] for field in fields(LaunchConfig) if field.name in options}
     return replace(
         LaunchConfig(least, most, **same),
         nproc_per_node=count if isinstance(count, int) else devices.count(count, environment),

@@ -99,7 +99,7 @@ class StandIn:
             record = read_lease(self._directory)
             if record is not None and record.is_released and record.host == socket.gethostname():
                 with suppress(OSError):
-                    times = {each.name: each.modified for each in storage.entries(LEASE_DIRECTORY)}
+                    times = {entry.name: entry.modified for entry in storage.entries(LEASE_DIRECTORY)}
                     is_recent = max(times.values(), default=0.0) - times.get(EXIT_NOTE, 0.0) < TAKEOVER_S
                     return not (is_recent and storage.read(note, RECORD_BYTES_MAX) == self._step.encode())
                 return True

@@ -58,10 +58,10 @@ class PortPair:
         self.bind = bind
         self.port = port
         with ExitStack() as stack:
-            for each in (port, port + 1):
-                stack.enter_context(host_lock(f"port-{each}"))
-                if not can_bind(bind, each):
-                    raise OSError(f"port {each} is in use")
+            for needed in (port, port + 1):
+                stack.enter_context(host_lock(f"port-{needed}"))
+                if not can_bind(bind, needed):
+                    raise OSError(f"port {needed} is in use")
             self._stack = stack.pop_all()
 
     @classmethod
@@ -202,12 +202,12 @@ def bind_address(host: str) -> str:
 
 
 def _is_ipv6_only(host: str) -> bool:
-    return all(":" in each for each in resolve(host) or [host])
+    return all(":" in address for address in resolve(host) or [host])
 
 
 def can_bind(host: str, port: int = 0) -> bool:
     """Return whether ``host`` is this host, and ``port`` is free on it."""
-    for address in sorted(resolve(host), key=lambda each: ":" in each)[:1]:
+    for address in sorted(resolve(host), key=lambda address: ":" in address)[:1]:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with suppress(OSError, OverflowError), socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

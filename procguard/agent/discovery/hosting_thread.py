@@ -301,10 +301,10 @@ class HostingThread:
         ready = self._report.with_suffix(READY_SUFFIX)
         self._files.mkdir(0o700, exist_ok=True)
         if address is not None and (self._addresses[-1:] != [address] or not self._address_file.exists()):
-            addresses = [*(each for each in self._addresses if each != address), address]
+            addresses = [*(other for other in self._addresses if other != address), address]
             replace_file(
                 self._address_file,
-                address_file.encode_addresses((each.host, each.port) for each in addresses),
+                address_file.encode_addresses((address.host, address.port) for address in addresses),
             )
             self._addresses = addresses
         if self.state.has_joined:

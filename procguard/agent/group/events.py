@@ -194,7 +194,7 @@ class EventReporter:
         if self._is_interrupted or not (failures := list(self._state.failures().values())):
             return
         # A peer's error can be recorded before the exit of the rank that has caused it.
-        primary = [each for each in failures if each.rank not in secondary_ranks]
+        primary = [failure for failure in failures if failure.rank not in secondary_ranks]
         elsewhere = self._cancellation if not primary and self._console.recorder is not None else None
         if elsewhere and (elsewhere.shared_cause or elsewhere.kind is not CancelKind.WORKER_FAILED):
             self.canceled(elsewhere)
@@ -337,7 +337,8 @@ class EventReporter:
 def _crash_lines(failures: Sequence[ProcessFailure]) -> list[Line]:
     """Name the ranks that died without a message. Gloo and NCCL abort a rank that has only lost a peer."""
     return [
-        event_line(None, f"In addition, rank {each.rank} ({each.hostname}) {predicate(each.text)}")
-        for each in failures
-        if each.exitcode < 0 and not (each.exitcode == -SIGABRT or each.message or each.ended_by_agent)
+        event_line(None, f"In addition, rank {failure.rank} ({failure.hostname}) {predicate(failure.text)}")
+        for failure in failures
+        if failure.exitcode < 0
+        and not (failure.exitcode == -SIGABRT or failure.message or failure.ended_by_agent)
     ]

@@ -26,7 +26,7 @@ from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _KINDS_BY_SIGNAL = {"SIGKILL": CancelKind.WORKER_KILLED, "SIGTERM": CancelKind.WORKER_TERMINATED}
-_KINDS_BY_SIGNAL |= {each.name: CancelKind.WORKER_TERMINATED for each in PREEMPTION_SIGNALS}
+_KINDS_BY_SIGNAL |= {signal.name: CancelKind.WORKER_TERMINATED for signal in PREEMPTION_SIGNALS}
 
 
 class Phase(Enum):

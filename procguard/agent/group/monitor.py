@@ -258,14 +258,14 @@ class IdleTimeExchange:
             for value in values
             if len(value) >= IDLE_REPORT.size
         ]
-        notes = [each for each in notes if each[0] == round_number]
-        self._should_publish = any(each[2] for each in notes)
+        notes = [note for note in notes if note[0] == round_number]
+        self._should_publish = any(note[2] for note in notes)
         self._has_reached_server = True
         if notes:
             with self._hangs as detector:
-                detector.update_global_idle_s(min(each[1] for each in notes))
-                detector.update_global_still_s(min(each[3] for each in notes))
-                detector.adopt_startup_limit(max(each[4] for each in notes))
+                detector.update_global_idle_s(min(note[1] for note in notes))
+                detector.update_global_still_s(min(note[3] for note in notes))
+                detector.adopt_startup_limit(max(note[4] for note in notes))
 
     def close(self) -> None:
         self._thread.close(0.0, cancel=True)

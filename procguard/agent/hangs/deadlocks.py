@@ -91,7 +91,7 @@ class DeadlockMachine:
 
     def observe(self, nodes: Mapping[int, NodeSample], step_s: float, now: float) -> Deadlock | None:
         """``nodes`` has the latest sample of each node whose workers stand still, by group rank."""
-        samples = {each.state.rank: each for node in nodes.values() for each in node.ranks}
+        samples = {rank.state.rank: rank for node in nodes.values() for rank in node.ranks}
         links = _links(nodes)
         is_complete = len(nodes) == self._nodes and len(samples) == self._world_size
         if not (is_complete and (cause := _find_cause(samples, links))):
@@ -101,7 +101,7 @@ class DeadlockMachine:
         if any(node.serial == self._serials.get(index) for index, node in nodes.items()):
             return None
         self._serials = {index: node.serial for index, node in nodes.items()}
-        evidence = cause, links, {rank: _position(each) for rank, each in samples.items()}
+        evidence = cause, links, {rank: _position(sample) for rank, sample in samples.items()}
         if evidence != self._evidence or now - self._observed_at > GAP_S_MAX:
             self._evidence = evidence
             self._held_since = now
@@ -113,12 +113,14 @@ class DeadlockMachine:
 
 def awaited_rank(nodes: Iterable[NodeSample]) -> RankState | None:
     """Return a rank that is not waiting while others are, which need not be a deadlock."""
-    samples = [each for node in nodes for each in node.ranks]
-    busy = [each for each in samples if not each.state.is_waiting]
+    samples = [rank for node in nodes for rank in node.ranks]
+    busy = [sample for sample in samples if not sample.state.is_waiting]
     if not 0 < len(busy) < len(samples):
         return None
     # A rank that has not answered in time may be waiting too.
-    found = min(busy, key=lambda each: (each.stopped_at_cpu_s is None, not each.state.stack, each.state.rank))
+    found = min(
+        busy, key=lambda sample: (sample.stopped_at_cpu_s is None, not sample.state.stack, sample.state.rank)
+    )
     if found.stopped_at_cpu_s is None:
         return found.state
     return msgspec.structs.replace(found.state, condition="is suspended by a signal")
@@ -135,19 +137,19 @@ def _position(sample: Sample) -> object:
 
 
 def _find_cause(samples: Mapping[int, Sample], links: Links) -> Cause | None:
-    running = {rank: each.state for rank, each in samples.items() if each.stopped_at_cpu_s is None}
+    running = {rank: sample.state for rank, sample in samples.items() if sample.stopped_at_cpu_s is None}
     if not (running and all(state.is_waiting for state in running.values())):
         return None
     if links:
         return Cause.BROKEN_LINK
     if len(running) < len(samples):
         return Cause.STOPPED_RANK
-    if any(each.is_sending or each.state.groups is None for each in samples.values()):
+    if any(sample.is_sending or sample.state.groups is None for sample in samples.values()):
         return None
     if _has_mismatch(running):
         return Cause.MISMATCH
     # Another thread of the script could still make the call that is missing.
-    are_blocked = all(each.is_blocked and not each.state.helpers for each in samples.values())
+    are_blocked = all(sample.is_blocked and not sample.state.helpers for sample in samples.values())
     return Cause.CYCLE if are_blocked and _can_nothing_complete(running) else None
 
 
@@ -167,16 +169,16 @@ def _has_mismatch(states: States) -> bool:
 
 def _signature(call: Call) -> tuple[str, int]:
     name = call.name.replace("_", "")
-    operation = next((each for each in _OPERATIONS if each in name), name)
+    operation = next((operation for operation in _OPERATIONS if operation in name), name)
     return operation, call.size if operation in ("allreduce", "broadcast") else 0
 
 
 def _can_nothing_complete(states: States) -> bool:
     """Whether each rank is in an operation that lacks a peer, and in none that has all its peers."""
     blockages = find_blockages(states)
-    lacking_calls = sum(len(each.present) for each in blockages if each.call)
+    lacking_calls = sum(len(blockage.present) for blockage in blockages if blockage.call)
     return (
-        {rank for each in blockages for rank in each.present} == states.keys()
+        {rank for blockage in blockages for rank in blockage.present} == states.keys()
         and lacking_calls == len(list(blocked_calls(states)))
         and _transfers(states.values(), "send").isdisjoint(
             (peer, rank) for rank, peer in _transfers(states.values(), "recv")
@@ -195,12 +197,12 @@ def _transfers(states: Iterable[RankState], function: str) -> set[tuple[int, int
 
 
 def _explain(cause: Cause, nodes: Mapping[int, NodeSample]) -> Diagnosis:
-    samples = [each for _, node in sorted(nodes.items()) for each in node.ranks]
-    states = [each.state for each in samples]
+    samples = [rank for _, node in sorted(nodes.items()) for rank in node.ranks]
+    states = [sample.state for sample in samples]
     if cause is Cause.BROKEN_LINK:
         found = _blame_links([[nodes[end].ranks[0].state.host for end in link] for link in _links(nodes)])
     elif cause is Cause.STOPPED_RANK:
-        found = _blame_stopped([each.state for each in samples if each.stopped_at_cpu_s is not None])
+        found = _blame_stopped([sample.state for sample in samples if sample.stopped_at_cpu_s is not None])
     else:
         return diagnose(states, len(states), is_stalled=True)
     return replace(found, details=grouped_stacks(states))

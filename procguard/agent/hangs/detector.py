@@ -153,7 +153,7 @@ class HangDetector:
         pid = report.pid
         if report.is_left_behind:
             self._is_left_behind = not self._watchdog.is_waiting
-            for healer in [each.pid for each in self._latest.values() if each.is_healing]:
+            for healer in [progress.pid for progress in self._latest.values() if progress.is_healing]:
                 self._watchdog.step(Signal.RESUME, now, healer)
         elif report.collectives is False:
             self._stop_tracking_collectives(pid, "the process group has been destroyed")
@@ -278,7 +278,7 @@ class HangDetector:
     def on_positions(self, positions: object) -> None:
         """Record a sample of the stacks. None means that they are unknown, so the workers may be moving."""
         values = [*positions.values()] if isinstance(positions, dict) else []
-        self._activity = next((each for each in Activity if each in values), None)
+        self._activity = next((activity for activity in Activity if activity in values), None)
         if self._activity or positions is None or self._positions not in (None, positions):
             self._moved_at = self._now
         if self._activity is Activity.CHILD_PROCESS:

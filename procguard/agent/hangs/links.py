@@ -45,8 +45,10 @@ class LinkProbe:
         self._listener: socket.socket | None = None
 
     def describe(self, connections: Sequence[Connection]) -> Endpoints:
-        own = {each.local_address for each in connections}
-        silent = {each.remote_address for each in connections if each.timeouts >= TIMEOUTS_MIN}
+        own = {connection.local_address for connection in connections}
+        silent = {
+            connection.remote_address for connection in connections if connection.timeouts >= TIMEOUTS_MIN
+        }
         port = self._listener.getsockname()[1] if self._listener else 0
         return Endpoints(tuple(sorted(own)), tuple(sorted(silent - own)), port)
 
@@ -61,7 +63,7 @@ class LinkProbe:
             for address in node.own
             if node.port and address in own.silent and owners[address] == 1
         }
-        return tuple(targets[each] for each in unreachable(list(targets)[:PROBE_TARGETS_MAX]))
+        return tuple(targets[target] for target in unreachable(list(targets)[:PROBE_TARGETS_MAX]))
 
     def close(self) -> None:
         if self._listener is not None:

@@ -286,13 +286,13 @@ def _position(pid: int, path: Path) -> object:
 def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
     """A child that the worker does not wait for, such as a logger's service, is no evidence."""
     files = [frame.file for stack in stacks for frame in library_frames(stack)]
-    if any("/torch/utils/data/" in each for each in files):  # its workers show progress with batches
+    if any("/torch/utils/data/" in file for file in files):  # its workers show progress with batches
         return False
     wchan = (proc.read_entry(f"{pid}/wchan") or b"").decode()
     if not (_WAITS_IN_KERNEL.search(wchan) or any(map(_PROCESS_LIBRARIES.search, files))):
         return False
     children = [
-        each for each in proc.children_of(pid) or () if proc.state_of(each) in "RSD" and not _is_own(each)
+        child for child in proc.children_of(pid) or () if proc.state_of(child) in "RSD" and not _is_own(child)
     ]
     if any(map(_WAITS_FOR_RESULT.search, files)):  # a pool whose worker has died waits for idle ones
         return not all(map(_is_idle, children))

@@ -198,7 +198,7 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual
         # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
         # already be in its next collective.
-        functions = (frame.function for each in unrecorded for frame in library_frames(states[each].stack))
+        functions = (frame.function for rank in unrecorded for frame in library_frames(states[rank].stack))
         may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
         if is_suspect and not more and unrecorded and group.last - number <= may_complete:
             consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
@@ -285,7 +285,9 @@ def _diagnose_deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnos
         callers = -len(blockage.present) if blockage.new_group else len(blockage.present)
         return len(blockage.members), not blockage.new_group, callers, -number
 
-    blockage = next((each for each in sorted(blockages, key=sort_key) if is_in_cycle(each, blockages)), None)
+    blockage = next(
+        (blockage for blockage in sorted(blockages, key=sort_key) if is_in_cycle(blockage, blockages)), None
+    )
     if blockage is None or not blockage.name:
         return None
     entered = _credibility(states, blockage.members - blockage.absent, blockage.call)

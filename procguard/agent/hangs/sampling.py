@@ -34,7 +34,7 @@ def sample(
                 state = _without_full_member_lists(parse(answer, empty_state), world_size)
                 if state.groups is not None or state.is_waiting:
                     connections = connections_of(pid) if state.is_waiting else []
-                    is_sending = any(each.unsent_bytes for each in connections)
+                    is_sending = any(connection.unsent_bytes for connection in connections)
                     return Sample(state, answer.get("is_blocked", False), is_sending), connections
         return Sample(empty_state, stopped_at_cpu_s=stopped_at_cpu_s), []
     return Sample(empty_state), []

@@ -51,8 +51,8 @@ class Windows:
 
     def load(self) -> Load:
         horizons = [list(self._windows)[-count:] for count in HORIZONS if count <= len(self._windows)]
-        busy = (round(median(share for _, share in each), 3) for each in horizons)
-        samples = (len(each) * int(median(count for count, _ in each)) for each in horizons)
+        busy = (round(median(share for _, share in horizon), 3) for horizon in horizons)
+        samples = (len(horizon) * int(median(count for count, _ in horizon)) for horizon in horizons)
         return Load(self._rank, self._host, tuple(busy), tuple(samples))
 
 
@@ -81,9 +81,9 @@ class StragglerMachine:
         """A sentence for the last line and the report. Empty if there has been no straggler."""
         worst_first = sorted(self._accounts.items(), key=lambda item: -item[1].lost_s)
         texts = [
-            f"{name} cost about {format_duration(each.lost_s)} "
-            f"({each.lost_s / each.slow_s:.0%} of each step while it was slow)"
-            for name, each in worst_first
+            f"{name} cost about {format_duration(cost.lost_s)} "
+            f"({cost.lost_s / cost.slow_s:.0%} of each step while it was slow)"
+            for name, cost in worst_first
         ]
         return f"Straggler: {join_truncated(texts)}" if texts else ""
 

@@ -76,7 +76,7 @@ class _RoundWatch:
         self._empty_states = empty_states
         self._exchange_values = exchange_values if len(round_.nodes) > 1 else None
         self._machine = DeadlockMachine(len(round_.nodes), self.world_size)
-        self._windows = {rank: Windows(each.rank, each.host) for rank, each in empty_states.items()}
+        self._windows = {rank: Windows(state.rank, state.host) for rank, state in empty_states.items()}
         self._window_step: int | None = None
         self._window_began_at = time.monotonic()
         self._notes: dict[int, _Note] = {}
@@ -94,12 +94,12 @@ class _RoundWatch:
                 PROBES_MAX,
             )
         )
-        connections = [each for _, own in found for each in own]
+        connections = [item for _, own in found for item in own]
         others = {node: note.endpoints for node, note in self._notes.items()}
         unreachable = self.links.probe(self.links.describe(connections), others)
         self._serial = self._serial + 1
         self._is_sampling = True
-        sample = NodeSample(self._serial, tuple(each for each, _ in found), unreachable)
+        sample = NodeSample(self._serial, tuple(part for part, _ in found), unreachable)
         self._exchange(sample, self.links.describe(connections))  # the probe may have opened a port
         samples = {node: note.sample for node, note in self._notes.items() if note.sample}
         return self._machine.observe(samples, step_s, time.monotonic())
@@ -137,7 +137,7 @@ class _RoundWatch:
         return loads if len(loads) == self.world_size else [], window_s
 
     def _exchange(self, sample: NodeSample | None, endpoints: Endpoints) -> None:
-        loads = tuple(each.load() for each in self._windows.values())
+        loads = tuple(window.load() for window in self._windows.values())
         own = _Note(self.round.number, self.round.group_rank, loads, sample, endpoints)
         self._notes = {}
         if self._exchange_values is not None:

@@ -181,7 +181,9 @@ def _run_groups(
 
 
 def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:
-    is_in_doubt = any(each.exit_code != DONE and not each.is_main for each in deciders(outcome.departures))
+    is_in_doubt = any(
+        departure.exit_code != DONE and not departure.is_main for departure in deciders(outcome.departures)
+    )
     if is_in_doubt or not has_succeeded(outcome.departures):
         _log.warning("%s", unsaved_warning(outcome, is_named_launch=True).text)
         return DO_NOT_RETRY

@@ -232,13 +232,17 @@ class NodeMachine:
     def final_step(self) -> int:
         """A lighthouse that is lost near the end has not reported the steps that this node has finished."""
         departures = [group.status.departure for group in self._groups.values()]
-        finished = [each.step for each in departures if each and each.reason is LeaveReason.FINISHED]
+        finished = [
+            departure.step
+            for departure in departures
+            if departure and departure.reason is LeaveReason.FINISHED
+        ]
         return max([self.outcome.step, *finished])
 
     @property
     def held_step(self) -> int:
         """The newest step of a running replica whose whole state is on this node."""
-        running = [each.status.step or 0 for each in self._groups.values() if each.state is _State.RUNNING]
+        running = [group.status.step or 0 for group in self._groups.values() if group.state is _State.RUNNING]
         return max(running, default=0) if self._plan.max_nodes <= self._plan.replicas else 0
 
     @property
@@ -292,9 +296,9 @@ class NodeMachine:
         """Warn once if a group ran to its end without joining. Only a trainer's departure has an attempt."""
         if self._has_logged_unjoined or self._plan.replicas == 1:
             return
-        for each in view.departures:
-            group = self._groups.get(each.group)
-            if group is None or each.attempt or each.exit_code != DONE or group.status.departure:
+        for departure in view.departures:
+            group = self._groups.get(departure.group)
+            if group is None or departure.attempt or departure.exit_code != DONE or group.status.departure:
                 continue
             if group.starts == 1 and group.status.attempt <= 1:
                 self._has_logged_unjoined = True
@@ -303,8 +307,8 @@ class NodeMachine:
                 if self._prepared_nothing:
                     fix = "The job fails, because --auto-prepare found no Trainer to prepare. Call"
                 yield Log(
-                    f"Replica {each.group} exited without joining the job, so it ran as an independent copy. "
-                    f"{fix} prepare() in a training loop"
+                    f"Replica {departure.group} exited without joining the job, so it ran as an independent "
+                    f"copy. {fix} prepare() in a training loop"
                 )
                 return
 
@@ -450,14 +454,14 @@ class NodeMachine:
 
         Trainers or lighthouses of earlier releases do not name it. A named launch then suspects any group.
         """
-        if any(each.is_main for each in view.departures):
+        if any(departure.is_main for departure in view.departures):
             return []
         finishes = [group.finish for group in self._groups.values() if group.finish]
         return [
-            each.group
-            for each in finishes
-            if each.step >= view.step
-            and (self._plan.is_named_launch if each.is_main is None else each.is_main)
+            finish.group
+            for finish in finishes
+            if finish.step >= view.step
+            and (self._plan.is_named_launch if finish.is_main is None else finish.is_main)
         ]
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
@@ -473,7 +477,7 @@ class NodeMachine:
                 code = DO_NOT_RETRY if is_named else FAILED
             elif code != DONE and self._signal is None:
                 yield unsaved_warning(view, is_named_launch=is_named)
-                if is_named and any(each.exit_code == DONE for each in view.departures):
+                if is_named and any(departure.exit_code == DONE for departure in view.departures):
                     code = DO_NOT_RETRY  # a replacement for this node would only arrive late
             elif failed and self._signal is None:
                 yield Log(
@@ -490,7 +494,9 @@ class NodeMachine:
 
 def unsaved_warning(view: OutcomeView, groups: Sequence[str] = (), *, is_named_launch: bool) -> Log:
     """Explain why a job that has finished training fails, and how to get its model."""
-    names = ", ".join(groups or [each.group for each in deciders(view.departures) if each.exit_code != DONE])
+    names = ", ".join(
+        groups or [departure.group for departure in deciders(view.departures) if departure.exit_code != DONE]
+    )
     culprit = f"replica {names}" if names else "the main process"
     how = " with a new PROCGUARD_LAUNCH_ID" * is_named_launch
     return Log(
@@ -502,7 +508,9 @@ def unsaved_warning(view: OutcomeView, groups: Sequence[str] = (), *, is_named_l
 
 def _may_assume_success(view: OutcomeView) -> bool:
     """Return whether a node that gets no more news counts a finisher that was still running as successful."""
-    return any(each.exit_code is None and not each.is_main for each in deciders(view.departures))
+    return any(
+        departure.exit_code is None and not departure.is_main for departure in deciders(view.departures)
+    )
 
 
 def is_spare_released(state: Hosting, now: float) -> bool:

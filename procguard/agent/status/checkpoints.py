@@ -39,13 +39,13 @@ def with_new_checkpoints(
     written = facts.checkpoints_written
     listed = facts.checkpoints
     previous = facts.checkpoint
-    for each in reversed(found):
-        if each.at >= launched_at and each not in listed:
+    for checkpoint in reversed(found):
+        if checkpoint.at >= launched_at and checkpoint not in listed:
             # The numbers also count the checkpoints that were deleted between two polls.
-            before = previous.number if previous else 0 if began_empty else each.number
+            before = previous.number if previous else 0 if began_empty else checkpoint.number
             is_next_training = previous is not None and previous.step <= earlier_steps > 0
-            written += max(1, each.number - (0 if is_next_training else before))
-            listed = (*listed, each)[-CHECKPOINTS_MAX:]
-        previous = each
+            written += max(1, checkpoint.number - (0 if is_next_training else before))
+            listed = (*listed, checkpoint)[-CHECKPOINTS_MAX:]
+        previous = checkpoint
     newest = previous if found or earlier_steps else None
     return replace(facts, checkpoint=newest, checkpoints=listed, checkpoints_written=written)

@@ -72,7 +72,7 @@ class FactCollector:
         self._closing = threading.Event()
         recorder.set_facts(script=script_name(plan), mode="replicas" if plan.replicas else "one_world")
         self._threads = [
-            start_thread("procguard-facts", each) for each in (self._watch_node, self._watch_storage)
+            start_thread("procguard-facts", watch) for watch in (self._watch_node, self._watch_storage)
         ]
 
     def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
@@ -110,14 +110,14 @@ class FactCollector:
             if self.hosts is not None:
                 self._set_hosts(*self.hosts())
             if not self._has_replicas:
-                is_failing = any(each.is_checkpoint_failing for each in self._servers())
+                is_failing = any(server.is_checkpoint_failing for server in self._servers())
                 self._recorder.set_facts(awaited=self.awaited(), is_checkpoint_failing=is_failing)
 
     def _servers(self) -> list[SnapshotServer]:
         return [link.snapshots for link in tuple(self.groups.values()) if link.snapshots]
 
     def _read_snapshots(self) -> None:
-        found = [newest for each in self._servers() if (newest := each.newest_snapshot())]
+        found = [newest for server in self._servers() if (newest := server.newest_snapshot())]
         # The only buffer is empty while a worker fills it, so the last snapshot is not withdrawn.
         if found:
             self._recorder.set_facts(snapshot=Saved(*max(found)))
@@ -135,7 +135,9 @@ class FactCollector:
             is_last = self._closing.wait(POLL_S)
             versions = versions or {"ProcGuard": own_release()}
             for server in self._servers():
-                versions = versions | {clipped(name): clipped(each) for name, each in server.versions.items()}
+                versions = versions | {
+                    clipped(name): clipped(version) for name, version in server.versions.items()
+                }
                 self._training = server.training or self._training
             self._recorder.set_facts(versions=self._recorder.facts.versions | versions)
             if not (self._recorder.is_writer and self._recorder.directory):
@@ -181,7 +183,7 @@ class FactCollector:
                 for snapshot in observer.receive(read_snapshot):
                     for job in snapshot.jobs:
                         self._read_job(job)
-                        due_at += LIGHTHOUSE_S_PER_RANK * sum(len(each.ranks) for each in job.members)
+                        due_at += LIGHTHOUSE_S_PER_RANK * sum(len(member.ranks) for member in job.members)
                 if self._recorder.is_writer and time.monotonic() >= due_at:
                     due_at = time.monotonic() + LIGHTHOUSE_S
                     observer.send(SnapshotRequest(job_id))

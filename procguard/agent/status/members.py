@@ -10,26 +10,27 @@ Hosts = tuple[str, ...]
 
 
 def nodes_and_spares(job: JobView) -> tuple[Hosts, Hosts]:
-    alive = [each for each in job.members if each.state <= MemberState.SUSPECT and each.ranks]
+    alive = [member for member in job.members if member.state <= MemberState.SUSPECT and member.ranks]
     if job.run is None:
-        return tuple(dict.fromkeys(rank.process.host for each in alive for rank in each.ranks)), ()
-    hosts = {each.replica_id: each.ranks[0].process.host for each in alive}
+        return tuple(dict.fromkeys(rank.process.host for replica in alive for rank in replica.ranks)), ()
+    hosts = {replica.replica_id: replica.ranks[0].process.host for replica in alive}
     nodes = tuple(hosts.pop(name) for name in job.run.nodes if name in hosts)
-    excluded = {each.node for each in job.run.status.excluded}
+    excluded = {exclusion.node for exclusion in job.run.status.excluded}
     return nodes, tuple(host for name, host in hosts.items() if name not in excluded)
 
 
 def awaited_rank(job: JobView, now: float) -> Awaited | None:
     """Return the rank that stalls a job with replicas. If all replicas are busy, none is waiting."""
     health = job.health
-    alive = {each.replica_id: each for each in job.members if each.state <= MemberState.SUSPECT}
+    alive = {member.replica_id: member for member in job.members if member.state <= MemberState.SUSPECT}
     if health is None or not health.waited_for or alive.keys() <= set(health.waited_for):
         return None
     member = alive.get(health.waited_for[0])
     if member is None or not member.ranks:
         return None
     rank = max(
-        member.ranks, key=lambda each: (each.suspect, each.phase not in (Phase.QUORUM, Phase.COLLECTIVE))
+        member.ranks,
+        key=lambda replica: (replica.suspect, replica.phase not in (Phase.QUORUM, Phase.COLLECTIVE)),
     )
     since = now - (health.commit_age_s or health.in_state_s)
     detail = "it sends no heartbeats" if rank.suspect else ""

@@ -141,8 +141,8 @@ class Plan:
         """
         request = self.request()
         final, *changes = (
-            {key: value for key, value in each.items() if key in read}
-            for each in (request["final"], *request["changes"])
+            {key: value for key, value in environment.items() if key in read}
+            for environment in (request["final"], *request["changes"])
         )
         return NodeImports(
             request["modules"], changes, request["own"], request["volatile"], environment, final=final

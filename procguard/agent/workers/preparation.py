@@ -129,7 +129,7 @@ def _network_environment(round_: Round, inherited: Mapping[str, str]) -> dict[st
     """Return the variables that let the workers' process groups reach the other nodes of the round."""
     own = round_.nodes[round_.group_rank].address
     peer = next(
-        (each.address for each in round_.nodes if each.address != own and not is_local(each.address)), None
+        (node.address for node in round_.nodes if node.address != own and not is_local(node.address)), None
     )
     if peer is None:
         return {}

@@ -188,7 +188,7 @@ def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
 def launcher_exit_code(failure: ProcessFailure, others: Sequence[ProcessFailure] = ()) -> int:
     """Return the exit code with which the launcher reports ``failure`` to the shell."""
     if failure.ended_by_agent and failure.message:  # a rank with the same error may have exited faster
-        same = (each for each in others if each.message == failure.message and not each.ended_by_agent)
+        same = (other for other in others if other.message == failure.message and not other.ended_by_agent)
         failure = next(same, failure)
     if failure.ended_by_agent or failure.exitcode == 0:
         return FAILED

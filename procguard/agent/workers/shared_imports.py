@@ -150,5 +150,8 @@ class SharedImports:
 
 def _with_one_module_list(nodes: dict[str, NodeImports]) -> dict[str, NodeImports]:
     """Keep only the longest list of modules. The lists are nearly equal, and a job may have thousands."""
-    longest = max(nodes.values(), key=lambda each: len(each.modules))
-    return {node: each if each is longest else replace(each, modules=[]) for node, each in nodes.items()}
+    longest = max(nodes.values(), key=lambda imports: len(imports.modules))
+    return {
+        node: imports if imports is longest else replace(imports, modules=[])
+        for node, imports in nodes.items()
+    }

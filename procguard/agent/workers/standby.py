@@ -275,7 +275,8 @@ class Standby:
         commands = [list(start.command) for start in starts]
         is_python = os.path.basename(commands[0][0]).startswith("python")
         if not (
-            is_python and any(report["command"][1:] == each[1:] for report in reports for each in commands)
+            is_python
+            and any(report["command"][1:] == command[1:] for report in reports for command in commands)
         ):
             self._cold_start_reason = f"the workers run {commands[0][0]} rather than Python itself"
             return

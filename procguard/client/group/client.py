@@ -230,7 +230,7 @@ class GroupClient:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
         if self._eviction is not None:
             current = self._member.incarnation
-            is_member = any(each.incarnation == current for each in formed.quorum.participants)
+            is_member = any(participant.incarnation == current for participant in formed.quorum.participants)
             if is_member and current > self._eviction.incarnation:
                 self._eviction = None
         return formed

@@ -91,7 +91,7 @@ class Rejection:
 
 
 def format_query(name: str, buffers: Iterable[int]) -> str:
-    return f"{name}={sum(1 << each for each in buffers):x}"
+    return f"{name}={sum(1 << buffer for buffer in buffers):x}"
 
 
 def parse_query(query: str) -> tuple[str, set[int]]:

@@ -69,12 +69,14 @@ class Unpacker:
         self._local_state = local_state
         tensors = [value for value in local_state.values() if is_dtensor(value)]
         self._dtensor_by_mesh = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
-        self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
+        self._placements = {
+            repr(placement): placement for tensor in tensors for placement in tensor.placements
+        }
         self._tensors_per_storage = Counter(
             _device_storage_ptr(value) for value in local_state.values() if hasattr(value, "untyped_storage")
         )
         self._optimizer_path_prefixes = tuple(
-            f"{path}state." for path, each in local_state.items() if _is_optimizer_state(each)
+            f"{path}state." for path, value in local_state.items() if _is_optimizer_state(value)
         )
         self._device_copies: dict[int, Any] = {}
         self._writes: list[tuple[Any, Any]] = []
@@ -99,7 +101,7 @@ class Unpacker:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]
         common += [api.Shard(dim) for dim in range(len(value["shape"]))]
-        known = {repr(each): each for each in common} | self._placements
+        known = {repr(key): key for key in common} | self._placements
         if not known.keys() >= set(value["placements"]):
             raise _mismatch(path, theirs, "in a state dict without such placements")
         layout = api.DTensor.from_local(

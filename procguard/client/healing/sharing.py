@@ -48,7 +48,7 @@ def manifest_of(encoded: Encoded) -> Manifest:
 
 def validate_manifest(received: Any) -> Manifest:
     if type(received) is not list or not all(
-        type(each) is tuple and [*map(type, each)] == [str, int] for each in received
+        type(item) is tuple and [*map(type, item)] == [str, int] for item in received
     ):
         raise CheckpointError("the peer sent a malformed manifest; do all replicas run the same version?")
     return received

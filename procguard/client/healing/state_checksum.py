@@ -72,7 +72,7 @@ def _hash(header: bytes, content: bytes) -> bytes:
 
 
 def _total(hashes: Iterable[bytes]) -> int:
-    return sum(int.from_bytes(each, "big") for each in hashes) & SUM_MAX
+    return sum(int.from_bytes(digest, "big") for digest in hashes) & SUM_MAX
 
 
 def _leaf_sums(
@@ -102,7 +102,7 @@ def _leaf_sums(
 
 def _leaves(value: Any, path: Path, name: str, excluded: Sequence[str]) -> Iterator[tuple[Path, Any]]:
     """Yield each leaf with its path. ``name`` is ``path`` as a string, such as ``".model.bias."``."""
-    if any(each in name for each in excluded):
+    if any(pattern in name for pattern in excluded):
         return
     children: Any = None
     if len(path) < DEPTH_MAX:  # a deeper container is yielded as a leaf, and rejected later

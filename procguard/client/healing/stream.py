@@ -136,7 +136,7 @@ class Encoded:
 
     def without(self, omitted: Collection[int]) -> Encoded:
         """Return a copy in which the buffers at the ``omitted`` indices are empty."""
-        buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
+        buffers = [_EMPTY if index in omitted else buffer for index, buffer in enumerate(self._buffers)]
         return _build_encoded(self._structure, buffers, self._cuda_stream)
 
     def parts(self) -> Iterator[memoryview]:

@@ -237,20 +237,20 @@ class HTTPTransport:
             held = find_held(own_state, request, time_limit_s)
             del own_state  # it may hold copies, whose memory the download needs
             if held:
-                _log.info("Reusing %.1f MB of state", sum(each.nbytes for each in held.values()) / 1e6)
+                _log.info("Reusing %.1f MB of state", sum(buffer.nbytes for buffer in held.values()) / 1e6)
             if len(neighbors) == 1:
                 return _completed(download(held), held)
             whole = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
             manifest = [("" if index in held else name, size) for index, (name, size) in enumerate(whole)]
             offer(manifest)
-            candidates = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
+            candidates = [validate_manifest(get(f"{neighbor}?{MANIFEST_QUERY}")) for neighbor in neighbors]
             digests = request_digests(
                 manifest, assign_downloads(candidates), request, deadline - time.monotonic()
             )
             offer(manifest, digests)
             manifests = [
-                confirmed(its_manifest, get(f"{each}?{format_query(DIGESTS_QUERY, ())}"))
-                for each, its_manifest in zip(neighbors, candidates, strict=True)
+                confirmed(its_manifest, get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
+                for neighbor, its_manifest in zip(neighbors, candidates, strict=True)
             ]
             fetcher, names = assign_downloads(manifests), [name for name, _ in manifests[own]]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
@@ -258,8 +258,8 @@ class HTTPTransport:
             arrays = zip(names, encode(state).buffers(), strict=False)
             offer(manifest, digests, {name: array for name, (array, _) in arrays if fetcher.get(name) == own})
             shared: dict[str, Any] = {}
-            for each in (*neighbors[own + 1 :], *neighbors[:own]):
-                shared |= get(each)
+            for other in (*neighbors[own + 1 :], *neighbors[:own]):
+                shared |= get(other)
             self.await_transfers(len(neighbors) - 1, timeout)
             if not all(names[index] in shared for index in omitted):
                 raise CheckpointError("another rank of this replica did not pass on its part of the state")
@@ -344,7 +344,7 @@ def healing_address(default: str) -> str:
 
 
 def _completed(state: Any, arrays: dict[int, Any]) -> Any:
-    return transform(state, lambda _, each: arrays[each.buffer] if type(each) is Omitted else each)
+    return transform(state, lambda _, leaf: arrays[leaf.buffer] if type(leaf) is Omitted else leaf)
 
 
 def _seconds(timeout: timedelta) -> float:

@@ -80,7 +80,7 @@ def stack_of(thread_id: int | None) -> str:
     frames = stacks.current_frames()
     frame = frames.get(thread_id or 0) or frames.get(threading.main_thread().ident or 0)
     stack = stacks.stack_of(stacks.walk(frame))[-STACK_FRAMES_MAX:]
-    return clipped("".join(traceback.format_list([(*each, None) for each in stack]))[-TEXT_MAX:])
+    return clipped("".join(traceback.format_list([(*frame, None) for frame in stack]))[-TEXT_MAX:])
 
 
 def run_in_thread(work: Callable[[], None]) -> None:

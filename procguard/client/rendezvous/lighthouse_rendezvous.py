@@ -498,7 +498,7 @@ def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> R
     rank = next(index for index, node in enumerate(nodes) if node.name == name)
     master = formed.nodes[0].offer
     history = formed.history or NodeHistory()
-    excluded = tuple(each.node for each in history.excluded)
+    excluded = tuple(exclusion.node for exclusion in history.excluded)
     previous = formed.id.number - 1
     seniority = [n.offer.trained_rounds if n.offer.last_round == previous else 0 for n in formed.nodes]
     return Round(

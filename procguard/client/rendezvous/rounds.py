@@ -59,7 +59,7 @@ class Round(NamedTuple):
     def ranks_on(self, name: str) -> list[int]:
         """Return the global ranks of a node's workers."""
         names = [node.name for node in self.nodes for _ in range(node.local_world_size)]
-        return [rank for rank, each in enumerate(names) if each == name]
+        return [rank for rank, other in enumerate(names) if other == name]
 
 
 def is_loopback(address: str) -> bool:

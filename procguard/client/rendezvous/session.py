@@ -188,7 +188,7 @@ class NodeSession:
     def exclusion_reason(self) -> str:
         """Why the job leaves this node out, or an empty string."""
         excluded = self.status.excluded if self.status and self.is_answered else ()
-        return next((each.reason for each in excluded if each.node == self.name), "")
+        return next((exclusion.reason for exclusion in excluded if exclusion.node == self.name), "")
 
     @property
     def has_handed_over(self) -> bool:

@@ -31,7 +31,11 @@ def observers_of(quorum: Quorum) -> tuple[str, ...]:
 
 def peers_of(quorum: Quorum) -> list[Participant]:
     """Return the members that are not observers."""
-    return [each for each in quorum.participants if each.replica_id not in observers_of(quorum)]
+    return [
+        participant
+        for participant in quorum.participants
+        if participant.replica_id not in observers_of(quorum)
+    ]
 
 
 def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
@@ -40,15 +44,15 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
     An incompatible observer, such as one with a different model or world size, receives no state. It raises
     an error later, in its first step.
     """
-    sources = [each for each in peers_of(quorum) if each.ranks]
+    sources = [peer for peer in peers_of(quorum) if peer.ranks]
     if not sources:
         return None
     compatible = [
-        each
-        for each in quorum.participants
-        if len(each.ranks) == len(sources[0].ranks) and not difference(each, sources[0])
+        participant
+        for participant in quorum.participants
+        if len(participant.ranks) == len(sources[0].ranks) and not difference(participant, sources[0])
     ]
-    if all(each.replica_id != replica_id for each in compatible):
+    if all(peer.replica_id != replica_id for peer in compatible):
         return None
     quorum = quorum._replace(participants=tuple(compatible))
     plan = recovery_plan(quorum, replica_id, group_rank, init_sync=False)
@@ -58,7 +62,7 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
 def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, RecoveryPlan]:
     """Return a placeholder quorum and a recovery plan for a rehearsal, whose gradients are discarded."""
     absent = tuple({replica_id, *observers_of(quorum)})
-    names = [each.replica_id for each in quorum.participants]
+    names = [participant.replica_id for participant in quorum.participants]
     peers = tuple([rank for rank, name in enumerate(names) if name not in absent])
     waiting = tuple([rank for rank, name in enumerate(names) if name in absent])
     plan = RecoveryPlan(names.index(replica_id), len(names), step, peers, None, (), waiting, peers, False)

@@ -73,11 +73,13 @@ def abstains(participant: Participant) -> bool:
 
 def wants_repeat(quorum: Quorum) -> bool:
     """Return whether a member has ``Description.wants_repeat``. Such a quorum lasts for one step."""
-    return not quorum.formation and any(_WANTS_REPEAT in each.data for each in quorum.participants)
+    return not quorum.formation and any(
+        _WANTS_REPEAT in participant.data for participant in quorum.participants
+    )
 
 
 def all_check_steps(quorum: Quorum) -> bool:
-    return all(Description.from_participant(each).checks_steps for each in quorum.participants)
+    return all(Description.from_participant(participant).checks_steps for participant in quorum.participants)
 
 
 def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: bool = False) -> list[str]:
@@ -96,13 +98,15 @@ def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: b
 
 def all_compare(quorum: Quorum) -> bool:
     """Return whether all members can compare checksums with each other, and do so at the same steps."""
-    periods = {each.data.partition(_STATE_NOTES)[2].partition(b"\n")[0] for each in quorum.participants}
+    periods = {
+        participant.data.partition(_STATE_NOTES)[2].partition(b"\n")[0] for participant in quorum.participants
+    }
     return len(periods) == 1 and b"" not in periods
 
 
 def quorum_secret(quorum: Quorum, group_rank: int) -> bytes:
     """Derive the key that authenticates the quorum's collectives. Empty if any member sent no nonce."""
-    nonces = [Description.from_participant(each).nonce for each in quorum.participants]
+    nonces = [Description.from_participant(participant).nonce for participant in quorum.participants]
     if not all(nonces):
         return b""
     return hashlib.sha256(f"{quorum.quorum_id.packed} {group_rank} {' '.join(nonces)}".encode()).digest()

@@ -71,7 +71,7 @@ class Fence:
             return Outcome(news)
         self._is_invalidated = True
         # A replica that is healing runs the step of its most advanced peer.
-        step = max(own_step, *[each.step for each in self.current.participants])
+        step = max(own_step, *[participant.step for participant in self.current.participants])
         if notice.left_in_good_order and notice.step > step:
             return Outcome(news)
         return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)

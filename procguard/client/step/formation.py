@@ -405,7 +405,9 @@ class Formation:
         example, ours = (quorum.participants[rank] for rank in (plan.up_to_date[0], plan.replica_rank))
         if found := difference(ours, example):
             raise UsageError(f"{found}; start all replicas with the same model, data and settings")
-        different = next(filter(None, (difference(each, example) for each in quorum.participants)), "")
+        different = next(
+            filter(None, (difference(participant, example) for participant in quorum.participants)), ""
+        )
         if different:
             current.fail(CollectiveError(different, quorum.quorum_id.packed))
         return not different

@@ -67,9 +67,9 @@ class HealCheck:
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
         """Update the schedule for a new quorum. A replica that heals must finish healing before the call."""
         self._has_loaded_checkpoint = False
-        digests = [split_checksum(each.data)[1] for each in quorum.participants]
+        digests = [split_checksum(participant.data)[1] for participant in quorum.participants]
         if plan.step and (
-            plan.has_outdated_replicas or any(each and each.healed_at == plan.step for each in digests)
+            plan.has_outdated_replicas or any(digest and digest.healed_at == plan.step for digest in digests)
         ):
             self._scheduled_steps = range(plan.step + 1, plan.step + 1 + STEPS_TO_CHECK)
             self._heal_epoch = None if self._get_epoch is None else self._get_epoch()

@@ -37,7 +37,7 @@ def fetch_state(
     if not isinstance(transport, HTTPTransport) or _is_plain_attempt(ours):
         return transport.recv_checkpoint(plan.source, source, plan.step, timeout)
     ranks = sharing_ranks(ours, rank)
-    neighbors = [ours.ranks[each].checkpoint_metadata for each in ranks]
+    neighbors = [ours.ranks[neighbor].checkpoint_metadata for neighbor in ranks]
     arguments = plan.source, source, plan.step, timeout, neighbors, ranks.index(rank)
     if type(transport).recv_checkpoint is not HTTPTransport.recv_checkpoint:
         return transport.recv_missing(*arguments)  # the subclass may convert the arrays that it receives
@@ -48,8 +48,8 @@ def sharing_ranks(replica: Participant, rank: int) -> list[int]:
     """Return the ranks that share downloads with ``rank``, including itself. All compute the same list."""
     if _is_plain_attempt(replica):
         return [rank]
-    hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]
-    ranks = [each for each, host in enumerate(hosts) if host == hosts[rank]]
+    hosts = [urlsplit(entry.checkpoint_metadata).hostname for entry in replica.ranks]
+    ranks = [neighbor for neighbor, host in enumerate(hosts) if host == hosts[rank]]
     first = ranks.index(rank) // SHARING_RANKS_MAX * SHARING_RANKS_MAX
     return ranks[first : first + SHARING_RANKS_MAX]
 

@@ -374,12 +374,16 @@ class StepMachine:
         members = [own_entry]
         if failures is not None and self._last_adopted is not None and own_entry.stops is StopScope.GROUP:
             last, plan = self._last_adopted
-            gone = {(each.replica_id, each.incarnation) for each in failures}
+            gone = {(failure.replica_id, failure.incarnation) for failure in failures}
             peer = own_entry._replace(stops=StopScope.NONE, stop_reason="")
-            for each in (last.participants[rank] for rank in plan.contributors if rank != plan.replica_rank):
-                if (each.replica_id, each.incarnation) not in gone:
-                    members.append(peer._replace(replica_id=each.replica_id, incarnation=each.incarnation))
-        quorum = Quorum(QuorumId(0, 0), "", tuple(sorted(members, key=lambda each: each.replica_id)))
+            for contributor in (
+                last.participants[rank] for rank in plan.contributors if rank != plan.replica_rank
+            ):
+                if (contributor.replica_id, contributor.incarnation) not in gone:
+                    members.append(
+                        peer._replace(replica_id=contributor.replica_id, incarnation=contributor.incarnation)
+                    )
+        quorum = Quorum(QuorumId(0, 0), "", tuple(sorted(members, key=lambda peer: peer.replica_id)))
         current.plan = recovery_plan(quorum, own_entry.replica_id, self._group_rank, init_sync=False)
         current.quorum = quorum
 
@@ -393,7 +397,9 @@ class StepMachine:
         (ours,) = members = trial.participants
         if ours.stops and self._last_adopted is not None:
             ahead = ours._replace(step=ours.step + 1, stops=StopScope.NONE, stop_reason="")
-            names = {each.replica_id for each in self._last_adopted[0].participants} - {ours.replica_id}
+            names = {participant.replica_id for participant in self._last_adopted[0].participants} - {
+                ours.replica_id
+            }
             members = (*[ahead._replace(replica_id=name) for name in sorted(names)], ours)
         quorum = trial._replace(participants=members)
         current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)

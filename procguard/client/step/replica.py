@@ -248,7 +248,9 @@ class Replica(StepDriver):
         bad = quorum.directive.bad_batches if quorum and quorum.directive else ()
         first = self.batches_committed()
         return {
-            each.number: each.text for each in bad if each.number >= first and (each.is_certain or suspected)
+            batch.number: batch.text
+            for batch in bad
+            if batch.number >= first and (batch.is_certain or suspected)
         }
 
     def wrap_future(self, future: Any, default: Any, timeout: timedelta | None = None) -> Any:

@@ -115,7 +115,7 @@ class TrainState:
         checkpoint lacks. A shuffle seed therefore takes the place of ``committed_in``, as its bitwise
         complement. Only ``load_progress`` knows this, and restores the quorum ID as 0 (unknown).
         """
-        saved = {key: each for key, each in self.save_progress().items() if not key.startswith("loop_")}
+        saved = {key: value for key, value in self.save_progress().items() if not key.startswith("loop_")}
         saved.pop("order_states", None)
         saved.pop("usual_norm", None)
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
@@ -315,6 +315,6 @@ class Phases:
         with self._lock:
             self._active[phase] += change
             self._reported_phase = max(
-                [each for each, count in self._active.items() if count], default=Phase.COMPUTE
+                [key for key, count in self._active.items() if count], default=Phase.COMPUTE
             )
         self.record_progress()

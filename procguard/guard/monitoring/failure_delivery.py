@@ -113,7 +113,7 @@ class FailureDelivery:
             try:
                 contents = self._collect_diagnostics(failures)
                 if self.with_reports:
-                    failures = [replace(each.failure, report=each.report()) for each in contents]
+                    failures = [replace(content.failure, report=content.report()) for content in contents]
                 with self._changed:
                     self._unwritten.extend(contents)
                     self._changed.notify_all()
@@ -142,7 +142,7 @@ class FailureDelivery:
         if hung:
             with ThreadPoolExecutor(STACKS_AT_ONCE_MAX) as pool:
                 seen = pool.map(_capture_stacks, hung)
-                stacks = {failure.worker_id: each for failure, each in zip(hung, seen, strict=True)}
+                stacks = {failure.worker_id: observed for failure, observed in zip(hung, seen, strict=True)}
         return [
             _ReportContent(
                 failure,
@@ -161,8 +161,8 @@ class FailureDelivery:
                 contents = list(self._unwritten)
                 closed = self._closed
                 self._unwritten.clear()
-            for each in contents:
-                self._write(each)
+            for content in contents:
+                self._write(content)
             if closed and not contents:
                 return
 

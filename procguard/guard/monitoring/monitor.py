@@ -342,7 +342,11 @@ class ProcessMonitor:
             is_stalled |= running.notify.repair(running.loop, partial(self._receive, running.notify))
         failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, poll_processes=polls)
         self._publish_changes(changes)
-        failed = [each for each in failed if not (each.reason.hung and self._is_stopping(each.worker_id))]
+        failed = [
+            failure
+            for failure in failed
+            if not (failure.reason.hung and self._is_stopping(failure.worker_id))
+        ]
         if failed:
             running.delivery.deliver(failed)
 

@@ -29,17 +29,17 @@ class MonitorSettings:
     memory_threshold: float
 
     def __post_init__(self) -> None:
-        for each in fields(self):
-            value = getattr(self, each.name)
-            if each.name == "zombie_detection":
+        for setting in fields(self):
+            value = getattr(self, setting.name)
+            if setting.name == "zombie_detection":
                 if not isinstance(value, bool):
                     raise UsageError(f"zombie_detection: {value!r} must be True or False")
                 continue
             number = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
-            is_time = each.name in ("monitoring_interval", "heartbeat_timeout")
+            is_time = setting.name in ("monitoring_interval", "heartbeat_timeout")
             if not number or value < 0 or (is_time and value == 0):
                 wanted = "seconds, such as 1.0" if is_time else "percent, such as 1.0"
-                raise UsageError(f"{each.name}: {value!r} is invalid; use a positive number of {wanted}")
+                raise UsageError(f"{setting.name}: {value!r} is invalid; use a positive number of {wanted}")
 
     def rules(self, config: WorkerConfig) -> Rules:
         """Return a worker's health rules. Raises ``UsageError`` for an invalid health check URL."""

@@ -87,7 +87,7 @@ class Inbox:
             messages, self._messages = self._messages, []
             messages += [(at, worker_id, Heartbeat()) for worker_id, at in self._heartbeats.items()]
             self._heartbeats = {}
-        return sorted(messages, key=lambda each: each[0])
+        return sorted(messages, key=lambda pair: pair[0])
 
 
 class MonitoredWorkers:

@@ -145,7 +145,9 @@ class UrlChecks:
         """
         with self._changed:
             if self._requests:  # drop a queued request for the worker's previous process
-                self._requests = deque(each for each in self._requests if each.worker_id != worker_id)
+                self._requests = deque(
+                    request for request in self._requests if request.worker_id != worker_id
+                )
             self._requests.append(_Request(worker_id, request_id, url, timeout_s))
             if self._idle >= len(self._requests) or self._threads >= self._threads_max:
                 self._changed.notify()

@@ -98,7 +98,12 @@ class WatchedWorker:
         if usage is None:
             return None
         before = next(
-            (each for each in reversed(self._measurements) if now - each.at >= CPU_WINDOW_S_MIN), None
+            (
+                measurement
+                for measurement in reversed(self._measurements)
+                if now - measurement.at >= CPU_WINDOW_S_MIN
+            ),
+            None,
         )
         if not self._measurements or before is self._measurements[-1]:
             self._measurements.append(_Measurement(now, usage))

@@ -576,7 +576,9 @@ class FailureHandler:
         thread = threading.Thread(target=call, name="procguard-state")
         with self._lock:
             if not self._closing.is_set():
-                self._background_threads = [each for each in self._background_threads if each.is_alive()]
+                self._background_threads = [
+                    thread for thread in self._background_threads if thread.is_alive()
+                ]
                 self._background_threads.append(thread)
                 thread.start()
 

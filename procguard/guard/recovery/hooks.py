@@ -51,7 +51,9 @@ class Hooks:
     ) -> None:
         self._checkpoint = checkpoint
         self._wait_ready: Callable[[Sequence[str], float], bool] | None = getattr(adapter, "wait_ready", None)
-        self._environments = [each for each in (getattr(adapter, "environment", None), environment) if each]
+        self._environments = [
+            source for source in (getattr(adapter, "environment", None), environment) if source
+        ]
         self._clock = clock
         self.saves = checkpoint is not None
         self.reports_readiness = self._wait_ready is not None

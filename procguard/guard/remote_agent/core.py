@@ -295,10 +295,11 @@ class LauncherCore:
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
         results = [
-            CommandResult(number=each.number, ok=False, error=SIGNAL_INTERRUPTED_ERROR) for each in signals
+            CommandResult(number=signal.number, ok=False, error=SIGNAL_INTERRUPTED_ERROR)
+            for signal in signals
         ]
         self._update_record(
-            pending=tuple([each for each in record.pending if each not in signals]),
+            pending=tuple([pending for pending in record.pending if pending not in signals]),
             results=(*record.results, *results),
         )
         if not (event.adopted or self.record.pending):
@@ -379,7 +380,7 @@ class LauncherCore:
         if heartbeat.results:
             confirmed = {result.number for result in heartbeat.results}
             self._update_record(results=tuple([r for r in self.record.results if r.number not in confirmed]))
-        for command in sorted(answer.commands, key=lambda each: each.number):
+        for command in sorted(answer.commands, key=lambda pending: pending.number):
             if command.number > self.record.received and not self._shutting_down:
                 self._update_record(received=command.number, pending=(*self.record.pending, command))
                 self._execute(command, now)

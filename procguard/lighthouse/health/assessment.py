@@ -192,14 +192,16 @@ def configured_size(job: Job) -> int:
     launch = job.launch
     if launch is None:
         return 0
-    declared = (each.provenance.replicas for each in job.members.values() if each.live and each.provenance)
+    declared = (
+        member.provenance.replicas for member in job.members.values() if member.live and member.provenance
+    )
     size = launch.record.replicas or max(declared, default=0)
     if not size:
         return 0
     # A lighthouse that took over from another learns of earlier departures only from the launchers.
-    left = {name for name, each in launch.record.departures.items() if each.reason in GRACEFUL}
-    left |= {name for name, each in launch.members.items() if left_gracefully(each)}
-    return max(0, size - len(left - {name for name, each in launch.members.items() if each.live}))
+    left = {name for name, departure in launch.record.departures.items() if departure.reason in GRACEFUL}
+    left |= {name for name, member in launch.members.items() if left_gracefully(member)}
+    return max(0, size - len(left - {name for name, member in launch.members.items() if member.live}))
 
 
 def _never_joined(job: Job) -> list[str]:

@@ -207,13 +207,15 @@ class HealthMonitor:
         if quorum.directive is not None and quorum.directive.is_late:
             return  # the job has ended, so its members exit without training
         has_failed = last is not None and any(
-            each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
-            for each in quorum.participants
+            participant.gave_up_step
+            and participant.step == step
+            and job.members[participant.replica_id].answer is last
+            for participant in quorum.participants
         )
         health.progress.on_quorum_formed(step, len(quorum.participants), now, after_failure=has_failed)
         add_quorum(job, quorum, has_failed, now)
         incumbents = set(job.last_quorum.members if job.last_quorum else ())
-        for member in [job.members[each.replica_id] for each in quorum.participants]:
+        for member in [job.members[participant.replica_id] for participant in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
                 member.health.commits_at_join = health.progress.commits_at_last_join = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
@@ -388,7 +390,11 @@ class HealthMonitor:
         if health.stall is None:
             gap_s = health.progress.gap_s(now)
             began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
-            if last := [each.ended_at for each in health.incidents if each.kind is HealthIncidentKind.STALL]:
+            if last := [
+                incident.ended_at
+                for incident in health.incidents
+                if incident.kind is HealthIncidentKind.STALL
+            ]:
                 began_at = max(began_at, last[-1] or now)
             incident = health.add_incident(
                 HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at

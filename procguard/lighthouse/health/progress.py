@@ -56,7 +56,7 @@ class History:
         self._start = None
 
     def view(self, now: float) -> tuple[ThroughputSample, ...]:
-        return tuple([ThroughputSample(now - each.end, *each[1:]) for each in self._intervals])
+        return tuple([ThroughputSample(now - interval.end, *interval[1:]) for interval in self._intervals])
 
 
 class Progress:

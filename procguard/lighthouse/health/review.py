@@ -120,7 +120,9 @@ class Review:
         commits = job.health.progress.commits
         for name in [name for name, report in reports.items() if report.had_wrong_result]:
             record = job.members[name].health
-            recent = [each for each in record.wrong_results if commits - each < FORGET_WRONG_RESULT_COMMITS]
+            recent = [
+                result for result in record.wrong_results if commits - result < FORGET_WRONG_RESULT_COMMITS
+            ]
             record.wrong_results = [*recent, commits]
             if (count := len(record.wrong_results)) >= self._limit:
                 over_limit[name] = Blame(Fault.WRONG_RESULTS, f"it computed wrong gradients {count} times")

@@ -89,7 +89,7 @@ class Accounts:
             if report.account and not launcher.ended_by and (launcher.standing or job.account is None):
                 job.account = report.account
                 job.account_at = now
-            granted = [each.key for each in report.alerts if self._grant(job, token, each, report)]
+            granted = [alert.key for alert in report.alerts if self._grant(job, token, alert, report)]
         delivered = [*islice(reversed(job.delivered), KEYS_MAX - 1)][::-1]
         receipt = AccountReceipt(
             report.serial,
@@ -97,7 +97,8 @@ class Accounts:
             is_deputy=token == job.deputy != job.reporter,
             granted=tuple(granted),
             delivered=(*delivered, END) if launcher.ended_by else tuple(delivered),
-            are_all_leaving=launcher.is_leaving and all(each.is_leaving for each in job.launchers.values()),
+            are_all_leaving=launcher.is_leaving
+            and all(launcher.is_leaving for launcher in job.launchers.values()),
             account=job.account.aged(now - job.account_at) if job.account and report.wants_account else None,
             has_webhook=bool(self._options.webhook),
             http_port=self._options.http_port,
@@ -150,8 +151,8 @@ class Accounts:
             poster = job.launchers[token].ended_by
             if poster not in ("", token):
                 return False
-            for each in job.launchers.values():
-                each.ended_by = each.ended_by or token
+            for launcher in job.launchers.values():
+                launcher.ended_by = launcher.ended_by or token
             job.withheld = []
         else:
             poster = job.posters.get(alert.key, "")

@@ -16,7 +16,7 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
 
 def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     feed = job.feed(now)
-    members = {each.replica_id: each.incarnation for each in quorum.participants}
+    members = {participant.replica_id: participant.incarnation for participant in quorum.participants}
     if members == feed.members and not (has_failed or feed.has_lost_member):
         return
     for name in sorted(feed.members.keys() - members.keys()):
@@ -77,7 +77,7 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     if cause.kind in (CauseKind.STALLED, CauseKind.STOPPED):
         undetected_s = job.health.progress.gap_s(now)
     elif kind is EventKind.FAILURE:
-        undetected_s = now - min([each.heartbeat_at for each in member.slots.values()], default=now)
+        undetected_s = now - min([slot.heartbeat_at for slot in member.slots.values()], default=now)
     event = _event(kind, job, member, str(cause), undetected_s)._replace(
         cause=_event_cause(cause, member, slot)
     )
@@ -149,8 +149,12 @@ def _own_frame(stack: str) -> str:
 
 
 def _up_to_date(quorum: Quorum) -> list[str]:
-    newest = max((each.step, each.committed_in) for each in quorum.participants)
-    return [each.replica_id for each in quorum.participants if (each.step, each.committed_in) == newest]
+    newest = max((participant.step, participant.committed_in) for participant in quorum.participants)
+    return [
+        participant.replica_id
+        for participant in quorum.participants
+        if (participant.step, participant.committed_in) == newest
+    ]
 
 
 def _heal_sources(quorum: Quorum) -> dict[str, str]:
@@ -158,8 +162,8 @@ def _heal_sources(quorum: Quorum) -> dict[str, str]:
     holders = dict.fromkeys(_up_to_date(quorum))
     outvoted = outvoted_among(quorum.participants, divergence_among(quorum.participants))
     sources = [name for name in holders if name not in outvoted] or [*holders]
-    behind = [each for each in quorum.participants if each.replica_id not in holders]
+    behind = [participant for participant in quorum.participants if participant.replica_id not in holders]
     return {
-        each.replica_id: sources[(nth + each.commit_failures) % len(sources)]
-        for nth, each in enumerate(behind)
+        healer.replica_id: sources[(nth + healer.commit_failures) % len(sources)]
+        for nth, healer in enumerate(behind)
     }

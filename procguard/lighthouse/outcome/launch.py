@@ -192,8 +192,8 @@ class Launch(Generic[M]):
             # After training ends, only the launchers know whether a replica's script is still running.
             return False
         return any(member.live for member in self.members.values()) or any(
-            self.is_holder(each) and now - each.state_since < UNRESPONSIVE_GRACE_S
-            for each in self.holders.values()
+            self.is_holder(holder) and now - holder.state_since < UNRESPONSIVE_GRACE_S
+            for holder in self.holders.values()
         )
 
     def view(self, now: float) -> OutcomeView:

@@ -132,9 +132,9 @@ class Launchers:
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
             return True  # an evicted replica has had enough time to save its state
-        finishers = {each.group for each in view.departures}
+        finishers = {departure.group for departure in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
-        if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
+        if is_far_behind and finishers.isdisjoint([holder.group for holder in launch.holders.values()]):
             # A replica that was wrongly presumed dead has finished the job. Meanwhile, the other replicas
             # rolled back to an older state. Stop them, because they are only repeating finished work.
             return True
@@ -149,7 +149,9 @@ def is_concluded(view: OutcomeView) -> bool:
     """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final
-    return view.is_final and any(each.exit_code in (None, DONE) for each in deciders(view.departures))
+    return view.is_final and any(
+        departure.exit_code in (None, DONE) for departure in deciders(view.departures)
+    )
 
 
 def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:

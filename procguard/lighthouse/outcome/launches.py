@@ -149,7 +149,7 @@ class Launches:
             following.previous_phase = launch.record
             following.nodes = launch.nodes
             following.record.replicas = launch.record.replicas
-            self._by_id |= {key: following for key, each in self._by_id.items() if each is launch}
+            self._by_id |= {key: following for key, known in self._by_id.items() if known is launch}
         return following
 
     def _assign(self, member: Member, launch: Launch[Member]) -> None:
@@ -174,12 +174,14 @@ class Launches:
         member.has_exited = True
         record = launch.current_record()
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
-            ahead = [each for each in launch.holders.values() if each.step == record.step]
-            if not record.is_final and all(each.has_exited for each in ahead):
+            ahead = [holder for holder in launch.holders.values() if holder.step == record.step]
+            if not record.is_final and all(holder.has_exited for holder in ahead):
                 # This member left one step short of the job's highest step. If all replicas that reached that
                 # step are gone, lower the job's step to this member's step. Otherwise, the job could never
                 # count as ended.
-                launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
+                launch.holders = {
+                    name: holder for name, holder in launch.holders.items() if holder not in ahead
+                }
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
             launch.synced_at_finish = launch.synced
@@ -191,9 +193,9 @@ class Launches:
         self, job: Job, participants: Sequence[Participant], now: float
     ) -> QuorumStart | Waiting:
         """Decide whether a quorum may form now. Unless the result is ``Waiting``, the caller must form it."""
-        members = [job.members[each.replica_id] for each in participants]
+        members = [job.members[participant.replica_id] for participant in participants]
         launch = self._launch_for(job, members)
-        step = max([each.step for each in participants])
+        step = max([participant.step for participant in participants])
         reached = _reached_step(job, launch)
         is_retry = _is_retry(launch, members, step, reached)
         if _are_late(job, launch, participants):
@@ -213,7 +215,7 @@ class Launches:
 
         Return None if they must keep waiting, as the first replicas of a new run do.
         """
-        members = [job.members[each.replica_id] for each in participants]
+        members = [job.members[participant.replica_id] for participant in participants]
         launch = self._launch_for(job, members)
         if not _are_late(job, launch, participants) or not _obey_rejection(members):
             return None
@@ -242,7 +244,7 @@ class Launches:
         self, job: Job, launch: Launch[Member], members: Sequence[Member], now: float
     ) -> QuorumStart | Waiting:
         if all(map(_is_ambiguous_arrival, members)) and _may_wait(launch, members, self._join_timeout_s, now):
-            missing = tuple([each.group for each in launch.record.finishers][:MISSING_NAMED_MAX])
+            missing = tuple([finisher.group for finisher in launch.record.finishers][:MISSING_NAMED_MAX])
             return Waiting(Reason.MEMBERS_MISSING, len(members), len(members) + 1, missing)
         return self._rejection(job, launch, members)
 
@@ -262,11 +264,13 @@ class Launches:
 
         The maximum delay is the larger of ``join_timeout`` and the estimated time to redo the missing steps.
         """
-        absent = [each for each in launch.holders.values() if each.step > step and _may_return(each, now)]
+        absent = [
+            holder for holder in launch.holders.values() if holder.step > step and _may_return(holder, now)
+        ]
         repeat_s = (launch.record.step - step) * (job.health.progress.step_s or 0.0)
         if not absent or not _may_wait(launch, members, max(self._join_timeout_s, repeat_s), now):
             return None
-        missing = tuple([each.replica_id for each in absent[:MISSING_NAMED_MAX]])
+        missing = tuple([replica.replica_id for replica in absent[:MISSING_NAMED_MAX]])
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, len(members), len(members) + 1, missing)
 
     def _start(
@@ -288,8 +292,8 @@ class Launches:
             launch.inherited_step = step + lost
         launch.holders = {member.replica_id: member for member in members}
         # A replica that returns from a partition can be far ahead of those that have missed no quorum.
-        stayed = launch.synced if any(each.step >= step - 1 for each in launch.synced) else set()
-        launch.synced = {each for each in members if 0 < step <= each.step or each in stayed}
+        stayed = launch.synced if any(replica.step >= step - 1 for replica in launch.synced) else set()
+        launch.synced = {member for member in members if 0 < step <= member.step or member in stayed}
         if not record.is_final:
             launch.synced_at_finish = set()
         launch.has_trained = True
@@ -338,14 +342,14 @@ def _is_phase_behind(launch: Launch[Member], last: Departure) -> bool:
     phase 2, its script restarts from the top. Its first loop then loads the peers' state and trains with them
     until they finish phase 2. Its second loop must not begin a new launch, because phase 2 is already done.
     """
-    attempts = [(each.group, each.attempt) for each in launch.record.finishers]
+    attempts = [(finisher.group, finisher.attempt) for finisher in launch.record.finishers]
     attempts += [
-        (name, each.provenance.attempt)
-        for name, each in launch.members.items()
-        if each.live and each.provenance
+        (name, member.provenance.attempt)
+        for name, member in launch.members.items()
+        if member.live and member.provenance
     ]
     return not launch.has_finished_previous_phase(last.group, last.attempt) and any(
-        launch.has_finished_previous_phase(*each) for each in attempts
+        launch.has_finished_previous_phase(*attempt) for attempt in attempts
     )
 
 
@@ -365,7 +369,7 @@ def _is_retry(launch: Launch[Member], members: Sequence[Member], step: int, reac
     return (
         launch.record.is_final
         and step < reached
-        and any(each in launch.synced_at_finish and launch.is_holder(each) for each in members)
+        and any(member in launch.synced_at_finish and launch.is_holder(member) for member in members)
     )
 
 
@@ -373,10 +377,10 @@ def _are_late(job: Job, launch: Launch[Member], participants: Sequence[Participa
     """Return whether the launch has ended, and none of the participants is still training in it."""
     if not launch.current_record().is_final:
         return False
-    members = [job.members[each.replica_id] for each in participants]
-    step = max([each.step for each in participants])
+    members = [job.members[participant.replica_id] for participant in participants]
+    step = max([participant.step for participant in participants])
     reached = _reached_step(job, launch)
-    continues = any(each.round > 1 and each.step >= reached for each in participants)
+    continues = any(participant.round > 1 and participant.step >= reached for participant in participants)
     return not (continues or _is_retry(launch, members, step, reached))
 
 
@@ -416,11 +420,12 @@ def _may_wait(launch: Launch[Member], members: Sequence[Member], limit_s: float,
 
 
 def _why_lost(launch: Launch[Member], members: Sequence[Member], step: int) -> str:
-    ahead = [each for each in launch.holders.values() if each.step > step]
+    ahead = [holder for holder in launch.holders.values() if holder.step > step]
     if not ahead and any(map(launch.is_holder, members)):
         return "its replicas loaded an earlier state"
     causes = [
-        f"replica {each.replica_id}: {each.cause or 'no quorum request'}" for each in ahead[:NAMES_SHOWN_MAX]
+        f"replica {holder.replica_id}: {holder.cause or 'no quorum request'}"
+        for holder in ahead[:NAMES_SHOWN_MAX]
     ]
     return "no running replica has the newer state" + (f" ({'; '.join(causes)})" if causes else "")
 

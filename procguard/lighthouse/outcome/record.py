@@ -140,8 +140,8 @@ class JobRecord:
         if step < self.step:
             self._stopped_at = -1
             self.departures = {
-                group: each._replace(reason=LeaveReason.FAILED) if each.step >= step else each
-                for group, each in self.departures.items()
+                group: departure._replace(reason=LeaveReason.FAILED) if departure.step >= step else departure
+                for group, departure in self.departures.items()
             }
         self.step = step
         if lost:
@@ -177,11 +177,15 @@ class JobRecord:
 
         A departure at step 0 counts only if its exit code is 0.
         """
-        finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
-        if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
+        finished = [
+            departure for departure in self.departures.values() if departure.reason is LeaveReason.FINISHED
+        ]
+        if 0 < self.replicas <= sum(departure.exit_code == DONE for departure in finished):
             return finished
         return [
-            each for each in finished if self._is_decisive(each) and (each.step or each.exit_code == DONE)
+            departure
+            for departure in finished
+            if self._is_decisive(departure) and (departure.step or departure.exit_code == DONE)
         ]
 
     @property
@@ -201,14 +205,14 @@ class JobRecord:
         A script can still fail after it completes training. The job succeeds as soon as one of its
         ``deciders`` exits with code 0, and the remaining exit codes then no longer matter.
         """
-        exit_codes = {each.group: each.exit_code for each in deciders(self.finishers)}
+        exit_codes = {finisher.group: finisher.exit_code for finisher in deciders(self.finishers)}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
 
     @property
     def lacks_only_main(self) -> bool:
         """Whether a replica has finished and exited with code 0, but the main process has not."""
         finishers = self.finishers
-        return any(each.exit_code == DONE for each in finishers) and not has_succeeded(finishers)
+        return any(finisher.exit_code == DONE for finisher in finishers) and not has_succeeded(finishers)
 
     def outcome(self, *, is_running: bool) -> JobOutcome:
         """Return the outcome, given whether any replica is running or about to be restarted."""
@@ -234,7 +238,11 @@ class JobRecord:
 
     @property
     def _stop_departures(self) -> list[Departure]:
-        return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
+        return [
+            departure
+            for departure in self.departures.values()
+            if departure.reason in STOPS and self._is_decisive(departure)
+        ]
 
     @property
     def _is_stopped(self) -> bool:
@@ -243,7 +251,9 @@ class JobRecord:
             return True
         if self._continuing or not self.replicas:
             return False
-        stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
+        stopped = sum(
+            departure.reason in STOPS and not departure.has_returned for departure in self.departures.values()
+        )
         return self.replicas <= stopped and bool(self._stop_departures)
 
 
@@ -252,23 +262,25 @@ def deciders(departures: Sequence[Departure]) -> Sequence[Departure]:
 
     These are the main process's. If none is known and a replica did not state its role, any success counts.
     """
-    mains = [each for each in departures if each.is_main]
-    return departures if not mains and any(each.is_main is None for each in departures) else mains
+    mains = [departure for departure in departures if departure.is_main]
+    return departures if not mains and any(departure.is_main is None for departure in departures) else mains
 
 
 def has_succeeded(departures: Sequence[Departure]) -> bool:
-    return any(each.exit_code == DONE for each in deciders(departures))
+    return any(departure.exit_code == DONE for departure in deciders(departures))
 
 
 def awaits_main(view: OutcomeView) -> bool:
     """Return whether training has finished, and the main process has yet to leave or to exit."""
-    is_pending = all(each.is_main and each.exit_code is None for each in deciders(view.departures))
+    is_pending = all(
+        departure.is_main and departure.exit_code is None for departure in deciders(view.departures)
+    )
     return view.outcome is JobOutcome.FINISHED and is_pending
 
 
 def is_whole_job_stopped(view: OutcomeView) -> bool:
     """Return whether the whole job was asked to stop, as opposed to each of its replicas."""
-    is_requested = any(each.reason is LeaveReason.JOB_STOPPED for each in view.departures)
+    is_requested = any(departure.reason is LeaveReason.JOB_STOPPED for departure in view.departures)
     return view.outcome is JobOutcome.STOPPED and view.is_final and is_requested
 
 

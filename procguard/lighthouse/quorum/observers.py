@@ -101,7 +101,7 @@ class Observers:
     def are_waiting(self, job: Job) -> bool:
         """Return whether an observer is waiting for the job to reach a step boundary."""
         record = self._records.get(job)
-        return record is not None and any(_sources_for(job, *each) for each in record.waiting.items())
+        return record is not None and any(_sources_for(job, *waiting) for waiting in record.waiting.items())
 
     def start_transfers(self, job: Job, now: float, *, can_form_quorum: bool) -> list[Member]:
         """Send a transfer quorum to the observers whose sources are ready, and return those sources.
@@ -113,12 +113,12 @@ class Observers:
         record = self._records.get(job)
         if record is None or not record.waiting:
             return []
-        record.answers = {member: each for member, each in record.answers.items() if member.live}
+        record.answers = {member: answer for member, answer in record.answers.items() if member.live}
         served: list[Member] = []
         sources: dict[Member, Participant] = {}
         for member, request in list(record.waiting.items()):
             ahead = _sources_for(job, member, request)
-            ready = {each: each.request for each in ahead if each.request and not each.request.stops}
+            ready = {peer: peer.request for peer in ahead if peer.request and not peer.request.stops}
             if not member.live or now >= request.expires_at:
                 del record.waiting[member]
             elif ready and (can_form_quorum or len(ready) == len(ahead)):
@@ -128,11 +128,11 @@ class Observers:
                 # No source is available. List the up-to-date replicas without their addresses, so that the
                 # observer learns the job's step but does not try to fetch their state.
                 unavailable_sources = [
-                    each.health.request._replace(ranks=()) for each in ahead if each.health.request
+                    peer.health.request._replace(ranks=()) for peer in ahead if peer.health.request
                 ]
                 self._send(job, record, [member], {}, unavailable_sources)
-        newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)
-        sources = {m: each for m, each in sources.items() if (each.step, each.committed_in) == newest}
+        newest = max([(source.step, source.committed_in) for source in sources.values()], default=None)
+        sources = {m: source for m, source in sources.items() if (source.step, source.committed_in) == newest}
         if served:
             self._send(job, record, served, sources, [])
         return list(sources)
@@ -152,14 +152,16 @@ class Observers:
     ) -> None:
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
-            each._replace(
-                data=split_checksum(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None
+            participant._replace(
+                data=split_checksum(participant.data)[0], stops=StopScope.NONE, stop_reason="", report=None
             )
-            for each in sorted([*requesting.values(), *unavailable_sources], key=lambda each: each.replica_id)
+            for participant in sorted(
+                [*requesting.values(), *unavailable_sources], key=lambda participant: participant.replica_id
+            )
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))
         quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
-        record.answers |= {member: (each.round, quorum) for member, each in requesting.items()}
+        record.answers |= {member: (request.round, quorum) for member, request in requesting.items()}
         peers = tuple([member.request_peer for member in requesting])
         self._outbox.effects.append(SendMessage(peers, QuorumFormed(self._ids.epoch, quorum)))
 

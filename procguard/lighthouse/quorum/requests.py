@@ -424,8 +424,13 @@ def _estimate_send_time_s(quorum: Quorum) -> float:
 def _is_reusable(participants: Sequence[Participant]) -> bool:
     step = participants[0].step
     committed_in = participants[0].committed_in
-    for each in participants:
-        if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:
+    for participant in participants:
+        if (
+            not participant.can_stand
+            or participant.stops
+            or participant.step != step
+            or participant.committed_in != committed_in
+        ):
             return False
     return step > 0 and divergence_among(participants) is None
 

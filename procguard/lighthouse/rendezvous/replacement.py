@@ -18,7 +18,7 @@ def mirrored_step(run: Run) -> int | None:
     """Return the newest step of which every node of the running round holds a mirror, if there is one."""
     if run.round is None or run.cancel_reason or run.finished:
         return None
-    nodes = [run.nodes.get(each.name) for each in run.round.nodes]
+    nodes = [run.nodes.get(node.name) for node in run.round.nodes]
     steps = [node.mirrored_step for node in nodes if node and node.mirrored_step is not None]
     return min(steps, default=None) if len(steps) == len(nodes) else None
 
@@ -33,7 +33,7 @@ def replaceable_node(run: Run, slots: Iterable[Slot], heartbeat_timeout_s: float
         and now - slot.responsive_since >= SILENT_S
         and not (slot.suspect or slot.stopped)
     }
-    names = {each.name for each in run.round.nodes} if run.round else set()
+    names = {node.name for node in run.round.nodes} if run.round else set()
     if len(unreachable := (names & by_name.keys()) - reachable) != 1:
         return None
     (name,) = unreachable
@@ -46,8 +46,8 @@ def is_predecessor_lost(run: Run, lease: LeaseUpdate) -> bool:
 
     The other nodes could not report during the takeover, but that node's silence began before it.
     """
-    missing = [each for each in run.round.nodes if each.name not in run.nodes] if run.round else []
-    if not lease.predecessor or [each.offer.launcher for each in missing] != [lease.predecessor]:
+    missing = [node for node in run.round.nodes if node.name not in run.nodes] if run.round else []
+    if not lease.predecessor or [node.offer.launcher for node in missing] != [lease.predecessor]:
         return False
     timeout_s = SILENT_S if _is_replaceable(run, missing[0].name, run.nodes) else run.keep_alive_s
     return lease.predecessor_silent_s >= timeout_s
@@ -56,13 +56,13 @@ def is_predecessor_lost(run: Run, lease: LeaseUpdate) -> bool:
 def _is_replaceable(run: Run, name: str, reachable: Collection[str]) -> bool:
     """Return whether the job's state survives without a node, and spares can fill all vacant places."""
     assert run.round is not None
-    offers = {each.name: each.offer for each in run.round.nodes}
+    offers = {node.name: node.offer for node in run.round.nodes}
     if run.finished or not all(offer.has_default_keep_alive for offer in offers.values()):
         return False
-    present = {each: node for each, node in run.nodes.items() if each in reachable}
-    others = [present[each] for each in offers if each in present]
+    present = {node_name: node for node_name, node in run.nodes.items() if node_name in reachable}
+    others = [present[offer] for offer in offers if offer in present]
     vacancies = len(offers) - len(others)
-    is_mirrored = bool(others) and vacancies == 1 and all(each.mirrored_step is not None for each in others)
-    spares = [node.offer for each, node in present.items() if each not in offers and node.offer]
-    fitting = sum(each.local_world_size == offers[name].local_world_size for each in spares)
-    return fitting >= vacancies and (is_mirrored or any(each.is_mirror_saved for each in others))
+    is_mirrored = bool(others) and vacancies == 1 and all(other.mirrored_step is not None for other in others)
+    spares = [node.offer for node_name, node in present.items() if node_name not in offers and node.offer]
+    fitting = sum(spare.local_world_size == offers[name].local_world_size for spare in spares)
+    return fitting >= vacancies and (is_mirrored or any(other.is_mirror_saved for other in others))

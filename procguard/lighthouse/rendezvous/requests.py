@@ -114,8 +114,8 @@ class RendezvousRequests:
         if offer is None or offer.replica is None:
             return False
         rounds = (run.round for run in self.runs.values() if not run.cancel_reason and run.end is RunEnd.OPEN)
-        replicas = (node.offer.replica for each in rounds if each for node in each.nodes[:1])
-        return any(each and each.job_id == offer.replica.job_id for each in replicas)
+        replicas = (node.offer.replica for latest in rounds if latest for node in latest.nodes[:1])
+        return any(replica and replica.job_id == offer.replica.job_id for replica in replicas)
 
     def store(self, peer: bytes, request: StoreRequest, now: float) -> None:
         """Handle an operation on a round's key-value store.
@@ -139,7 +139,7 @@ class RendezvousRequests:
         for job_id, run in self.runs.items():
             nodes = run.round.nodes if run.round else ()
             names = tuple([node.name for node in nodes])
-            step = max([0, *(each.step for each in run.nodes.values())])
+            step = max([0, *(node.step for node in run.nodes.values())])
             views[job_id] = RunView(
                 run.status(self._ids.epoch), names, step, mirrored_step(run), run.round, run.drain_obstacle
             )
@@ -187,7 +187,7 @@ class RendezvousRequests:
             return False
         replica = offers[0].replica
         is_any_reachable = any(
-            self._stayed_reachable(each, run, now) for each in _slots(self._members.jobs[run.job_id])
+            self._stayed_reachable(slot, run, now) for slot in _slots(self._members.jobs[run.job_id])
         )
         return self._should_keep_waiting(replica, now - slot.heartbeat_at, is_outage=not is_any_reachable)
 

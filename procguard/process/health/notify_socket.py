@@ -91,7 +91,9 @@ def parse(content: bytes, pid: int) -> Datagram:
         if (event := _event(name, value)) is not None:
             events.append(event)
         elif name == "STATUS":
-            status = "".join(each if each.isprintable() else "?" for each in value[:STATUS_CHARACTERS_MAX])
+            status = "".join(
+                character if character.isprintable() else "?" for character in value[:STATUS_CHARACTERS_MAX]
+            )
         elif name == STACK_SIGNAL and value.isascii() and value.isdigit():
             stack_signal = int(value)
         elif name in _IGNORED:
@@ -240,8 +242,8 @@ class UnmatchedDatagrams:
 
     def pop_matching(self, pid: int, now: float) -> list[tuple[float, Datagram]]:
         """Remove and return the datagrams of ``pid`` and its descendants, with their arrival times."""
-        recent = [each for each in self._kept if each[0] >= now - UNMATCHED_TTL_S]
-        self._kept = deque((each for each in recent if pid not in each[2]), maxlen=UNMATCHED_DATAGRAMS_MAX)
+        recent = [entry for entry in self._kept if entry[0] >= now - UNMATCHED_TTL_S]
+        self._kept = deque((entry for entry in recent if pid not in entry[2]), maxlen=UNMATCHED_DATAGRAMS_MAX)
         return [(at, datagram) for at, datagram, ancestors in recent if pid in ancestors]
 
 

@@ -114,9 +114,11 @@ def find_py_spy() -> str | None:
 def _by_py_spy(tool: str, pid: int) -> str:
     deadline = time.monotonic() + PY_SPY_TIMEOUT_S
     texts = []
-    for each in [pid, *descendants(pid)][:PROCESSES_MAX]:
+    for process_id in [pid, *descendants(pid)][:PROCESSES_MAX]:
         with suppress(OSError, subprocess.SubprocessError):
-            output = _output_of([tool, "dump", "--pid", str(each)], max(deadline - time.monotonic(), 0.1))
+            output = _output_of(
+                [tool, "dump", "--pid", str(process_id)], max(deadline - time.monotonic(), 0.1)
+            )
             if output.strip():
                 texts.append(_COMMAND_LINE.sub(r"\1\n", output))
     return "\n".join(texts)

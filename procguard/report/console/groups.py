@@ -46,15 +46,15 @@ class GroupConsole:
         self._read_events(now)
         recorded = self._recorder.incidents()
         incidents = [
-            each
-            for each in recorded
-            if (each.back_s is None or each.at + each.back_s > self._began_at)
-            and (each.kind != "divergence" or each.at > self._began_at)
-            and not (is_stopping and each.kind == "departure")
-            and (is_ending or not awaits_origin(each) or time.time() > each.at + SECOND_SOURCE_WAIT_S)
+            incident
+            for incident in recorded
+            if (incident.back_s is None or incident.at + incident.back_s > self._began_at)
+            and (incident.kind != "divergence" or incident.at > self._began_at)
+            and not (is_stopping and incident.kind == "departure")
+            and (is_ending or not awaits_origin(incident) or time.time() > incident.at + SECOND_SOURCE_WAIT_S)
         ]
         remarks = self._console.closing_remarks
-        if DIVERGED not in remarks and any(each.kind == "divergence" for each in recorded):
+        if DIVERGED not in remarks and any(incident.kind == "divergence" for incident in recorded):
             remarks.append(DIVERGED)
         log_lines(self._lines.step(incidents, now, is_ending=is_ending))
         self._console.failures = self._lines.failures

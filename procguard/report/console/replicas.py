@@ -72,7 +72,7 @@ class ReplicaLines:
     def on_event(self, replica: str, event: GroupEvent, now: float) -> list[Line]:
         entry = self._latest.get(replica)
         if isinstance(event, Diagnosed):
-            entry = next((each for each in reversed(self._held_failures(replica)) if each.local), entry)
+            entry = next((held for held in reversed(self._held_failures(replica)) if held.local), entry)
         match event:
             case Raised():
                 self._raised.add(replica)
@@ -83,7 +83,7 @@ class ReplicaLines:
                 if entry and entry.local:
                     entry.sequel = _RESTARTING
             case Interrupted():
-                entry = next((each for each in self._held_failures(replica) if not each.local), entry)
+                entry = next((held for held in self._held_failures(replica) if not held.local), entry)
                 if entry is None or entry.local is not None:
                     entry = self._open(replica, now + SECOND_SOURCE_WAIT_S)
                 entry.local = event
@@ -141,8 +141,8 @@ class ReplicaLines:
 
     def _held_failures(self, replica: str) -> list[_Entry]:
         """A replica can fail again before both sources have reported, so reports pair up in order."""
-        own = (each for each in self._held if each.replica == replica)
-        return [each for each in own if not each.incident or each.incident.kind == "failure"]
+        own = (held for held in self._held if held.replica == replica)
+        return [held for held in own if not held.incident or held.incident.kind == "failure"]
 
     def _open(self, replica: str, print_at: float) -> _Entry:
         entry = self._latest[replica] = _Entry(replica, print_at)
@@ -156,7 +156,7 @@ class ReplicaLines:
         if (echo := (incident.replica, incident.cause)) in self._printed_starts:
             self._printed_starts.remove(echo)
             return
-        unmatched = (each for each in self._held_failures(incident.replica) if not each.incident)
+        unmatched = (held for held in self._held_failures(incident.replica) if not held.incident)
         entry = next(unmatched, self._latest.get(incident.replica))
         if entry is None or entry.incident is not None or entry.was_before_joining:
             # Another node's exception is followed by its diagnosis, and often by the same exception here.

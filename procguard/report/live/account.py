@@ -33,7 +33,7 @@ def account_of(
     """``idle_s`` is how long the workers of a job without replicas have made no progress."""
     facts = record.facts
     checkpoint = record.facts.checkpoint
-    incidents = [each for each in record.all_incidents if _is_listed(each, record)]
+    incidents = [incident for incident in record.all_incidents if _is_listed(incident, record)]
     state, reason = _state(record, idle_s, expects_steps)
     # The goodput includes a pause in progress. ``lost_s`` waits for its end, because a counter must not fall.
     so_far = closed(record, record.outcome, record.updated_at) if record.pause or record.stalled_s else record
@@ -49,7 +49,7 @@ def account_of(
         committed_at=record.accounted_at,
         failures=record.failures,
         host_failures=tuple(Counter(record.host_failures).most_common(HOSTS_MAX)),
-        departures=sum(each.kind == "departure" for each in incidents),
+        departures=sum(incident.kind == "departure" for incident in incidents),
         steps_lost=record.steps_lost,
         lost_s=sum(record.lost_s.values(), 0.0),
         observed_s=record.observed_s,
@@ -74,7 +74,9 @@ def _is_listed(incident: Incident, record: LaunchRecord) -> bool:
 
 
 def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[AccountState, str]:
-    unresolved = [each for each in record.incidents if each.back_s is None and _is_listed(each, record)]
+    unresolved = [
+        incident for incident in record.incidents if incident.back_s is None and _is_listed(incident, record)
+    ]
     cause = _describe(unresolved[-1]) if unresolved else ""
     if record.outcome is not None:
         cause = cause or record.start_error

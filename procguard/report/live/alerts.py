@@ -44,13 +44,13 @@ class Alerts:
 
         ``attempt`` is that of the record.
         """
-        self._seen_at = {each.key: self._seen_at.get(each.key, now) for each in account.incidents}
+        self._seen_at = {incident.key: self._seen_at.get(incident.key, now) for incident in account.incidents}
         incidents = [
-            each
-            for each in account.incidents
+            incident
+            for incident in account.incidents
             if account.has_ended
             # While this node stops, a departure may yet turn out to be the job's end.
-            or (now - self._seen_at[each.key] >= SETTLE_S and not is_leaving)
+            or (now - self._seen_at[incident.key] >= SETTLE_S and not is_leaving)
         ]
         if account.state is AccountState.STALLED and not account.has_replicas:
             # The record of such a job lists a stall only once it is over, under the same key.
@@ -59,7 +59,7 @@ class Alerts:
         waited_s = now - max(self._seen_at.values(), default=now)
         if is_waiting and waited_s >= NODE_WAIT_S and not account.has_replicas:
             incidents.append(_stall(account, attempt, "training has stopped, and the job waits for nodes"))
-        alerts = [_incident_alert(account, each) for each in incidents]
+        alerts = [_incident_alert(account, incident) for incident in incidents]
         return [*alerts, _end_alert(account)] if account.has_ended else alerts
 
 

@@ -179,13 +179,15 @@ class Publisher:
             is_leaving=is_leaving,
             has_workers=bool(record.members) or self._console.is_pausing,
         )
-        alerts = [each for each in due if each.key not in self._delivered and each.key not in self._posted]
+        alerts = [
+            alert for alert in due if alert.key not in self._delivered and alert.key not in self._posted
+        ]
         receipt = None
         if self._has_arbiter and not posts_unasked:
             standing = Standing.WRITER if self._is_writer else Standing(bool(record.feeds))
             receipt = self._report(standing, account, alerts, is_leaving)
         if receipt is not None:
-            self._post([each for each in alerts if each.key in receipt.granted], is_down=is_down)
+            self._post([alert for alert in alerts if alert.key in receipt.granted], is_down=is_down)
             self._delivered |= dict.fromkeys(receipt.delivered)
             account = receipt.account or account
         elif posts_unasked or (self._is_writer and not self._has_arbiter):

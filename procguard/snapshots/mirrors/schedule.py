@@ -87,15 +87,15 @@ class Pace:
         if self._overlapping and not self._is_first:
             copies.append(_Copy(len(self._overlapping), sum(self._overlapping), last_copy_s))
         # A copy cannot cost more than it lasts, so short copies need no quiet steps.
-        if not copies or median_low(each.copy_s for each in copies) <= budget_s:
+        if not copies or median_low(copy.copy_s for copy in copies) <= budget_s:
             return True
         # While copies fit into a step, neither measuring nor noise may make the mirrors much older. Longer
         # copies are worth less, so doubts about their cost are settled in favor of training.
-        fits = median_low(each.steps for each in copies) == 1
+        fits = median_low(copy.steps for copy in copies) == 1
         interval = REMEASURE_EVERY if fits and len(self._quiet) >= QUIET_STEPS_MIN else 1
         if self._since_quiet >= interval or not self._quiet:
             return False
         quiet_s = median_low(self._quiet)
-        noise_s = median_low(abs(each - quiet_s) for each in self._quiet)
-        cost_s = median_low(each.steps_s - each.steps * quiet_s for each in copies)
+        noise_s = median_low(abs(seconds - quiet_s) for seconds in self._quiet)
+        cost_s = median_low(copy.steps_s - copy.steps * quiet_s for copy in copies)
         return cost_s + (-noise_s if fits else noise_s) <= budget_s

@@ -57,7 +57,7 @@ class MirrorStore:
     @property
     def slots(self) -> list[Slot]:
         with self._lock:
-            return [slot for each in self._by_rank.values() for slot in each.slots]
+            return [slot for of_rank in self._by_rank.values() for slot in of_rank.slots]
 
     def expect(self, ranks: Collection[int], keep: str = "") -> None:
         """Accept copies only from ``ranks``. Free all mirrors, except theirs if ``keep`` names a snapshot."""
@@ -121,7 +121,7 @@ class MirrorStore:
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             return Reply(f"the index is invalid: {error}")
         part = index.part
-        fits = all(DATA_START <= each.start <= each.start + each.length <= end for each in part.chunks)
+        fits = all(DATA_START <= chunk.start <= chunk.start + chunk.length <= end for chunk in part.chunks)
         if not fits or (part.snapshot, part.rank) != (offer.snapshot, rank):
             return Reply("the index does not describe the copy")
         slot.seal(index, end)

@@ -138,7 +138,7 @@ class Sender:
         content = msgspec.json.encode(index)
         connection = self._connection
         connection.settimeout(ALLOCATION_TIMEOUT_S)
-        send(connection, Offer(index.part.snapshot, keep, sum(each.length for each in spans), len(content)))
+        send(connection, Offer(index.part.snapshot, keep, sum(span.length for span in spans), len(content)))
         if (reply := receive(connection, Reply)).error:
             return reply
         connection.settimeout(TIMEOUT_S)
@@ -191,17 +191,17 @@ def _compact(index: Index) -> tuple[Index, list[Chunk]]:
 
     The mirror omits the chunks that another node would write, and those that its holder has anyway.
     """
-    needed = [each for each in index.part.chunks if not (each.is_spare or each.is_on_every_node)]
+    needed = [chunk for chunk in index.part.chunks if not (chunk.is_spare or chunk.is_on_every_node)]
     spans: list[list[int]] = []
     moved = {}
     shift = 0
-    for start, length in sorted({(each.start, each.length) for each in needed}):
+    for start, length in sorted({(chunk.start, chunk.length) for chunk in needed}):
         if not spans or start - spans[-1][1] > GAP_BYTES_MAX:
             shift += start - (spans[-1][1] if spans else DATA_START)
             spans.append([start, start])
         spans[-1][1] = max(spans[-1][1], start + length)
         moved[start] = start - shift
-    chunks = tuple(replace(each, start=moved[each.start]) for each in needed)
+    chunks = tuple(replace(chunk, start=moved[chunk.start]) for chunk in needed)
     original = index.part.chunks if len(needed) < len(index.part.chunks) else ()
     return replace(index, part=replace(index.part, chunks=chunks), original_chunks=original), [
         Chunk("", 0, "uint8", (), (), start, end - start) for start, end in spans

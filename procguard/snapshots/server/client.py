@@ -68,7 +68,7 @@ class SnapshotClient:
         ``on_restart`` is called on another thread when the launcher is about to restart the workers.
         """
         messages.send(self._socket, Request(str(directory), ranks, versions=_versions()))
-        slots = [[Slot(each) for each in channel.receive(self._socket)[1]] for _ in range(ranks)]
+        slots = [[Slot(descriptor) for descriptor in channel.receive(self._socket)[1]] for _ in range(ranks)]
         self._socket.settimeout(None)
         start_thread("procguard-snapshot-client", self._listen, on_restart)
         return slots

@@ -68,7 +68,7 @@ class SnapshotStore:
 
     def mirrors(self, path: Location) -> dict[str, Snapshot]:
         """Return the complete mirrors that this node holds, by the name of their snapshot."""
-        return {each.name: each for each in snapshots_in(self._mirrors[path].store.slots)}
+        return {snapshot.name: snapshot for snapshot in snapshots_in(self._mirrors[path].store.slots)}
 
     def record_earlier_steps(self, path: Location, steps: int) -> None:
         """Record that the launcher counts ``steps`` of earlier trainings before the one in ``path``."""
@@ -84,7 +84,7 @@ class SnapshotStore:
                 _sealed_at(slots[at : at + SLOTS_PER_RANK]) for at in range(0, len(slots), SLOTS_PER_RANK)
             ]
         step = max(
-            (step for first in by_rank[:1] for step in first if all(step in each for each in by_rank)),
+            (step for first in by_rank[:1] for step in first if all(step in steps for steps in by_rank)),
             default=None,
         )
         return None if step is None else (training.earlier_steps + step, by_rank[0][step])

@@ -301,7 +301,7 @@ class SnapshotWriter:
         if not directory.has_step_or_later(snapshots[0].step):
             check_owner(directory.path, snapshots[0].metadata.job)
             self._write_snapshots(directory, snapshots, check)
-        if directory.has_step_or_later(min(each.step for each in snapshots)):
+        if directory.has_step_or_later(min(snapshot.step for snapshot in snapshots)):
             self.saved_mirror_step = mirrored_step
 
     def _write_snapshots(
@@ -309,7 +309,7 @@ class SnapshotWriter:
     ) -> None:
         """Write ``snapshots``, and prefer a checkpoint with every rank's part to a newer one without."""
         held = self._store.mirrors(directory.path)
-        oldest_step = min(each.step for each in snapshots)
+        oldest_step = min(snapshot.step for snapshot in snapshots)
 
         def write_mirror(own: Snapshot) -> bool:
             return own.name in held and own.write_mirror(held[own.name], directory, on_progress)
@@ -349,7 +349,7 @@ class SnapshotWriter:
     def _with_mirrors(self, path: Location) -> list[Snapshot]:
         """Return this node's snapshots of which it also holds another node's part."""
         held = self._store.mirrors(path)
-        return [each for each in self._store.snapshots(path) if each.name in held]
+        return [snapshot for snapshot in self._store.snapshots(path) if snapshot.name in held]
 
     def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
         """Return this node's snapshots, or nothing if the newest is on disk. Also sets ``directory.job``."""

@@ -70,19 +70,19 @@ class BucketStorage:
 
     def names(self, directory: str = "") -> list[str]:
         listing = self._list(directory)
-        paths = [*listing["common_prefixes"], *(each["path"] for each in listing["objects"])]
+        paths = [*listing["common_prefixes"], *(entry["path"] for entry in listing["objects"])]
         return [path.rstrip("/").rpartition("/")[2] for path in paths]
 
     def entries(self, directory: str, prefix: str = "") -> list[Entry]:
         return [
             Entry(
-                each["path"].rpartition("/")[2],
-                each["size"],
-                each["last_modified"].timestamp(),
-                f"{each['last_modified']} {each['e_tag']}",
+                entry["path"].rpartition("/")[2],
+                entry["size"],
+                entry["last_modified"].timestamp(),
+                f"{entry['last_modified']} {entry['e_tag']}",
             )
-            for each in self._list(directory)["objects"]
-            if each["path"].rpartition("/")[2].startswith(prefix)
+            for entry in self._list(directory)["objects"]
+            if entry["path"].rpartition("/")[2].startswith(prefix)
         ]
 
     def read(self, name: str, limit: int) -> bytes:
@@ -185,7 +185,9 @@ class BucketStorage:
         """Yield the obstore client, and convert its exceptions to ``OSError``."""
         from obstore import exceptions
 
-        settings = frozenset(each for each in os.environ.items() if each[0].startswith(_SETTING_PREFIXES))
+        settings = frozenset(
+            variable for variable in os.environ.items() if variable[0].startswith(_SETTING_PREFIXES)
+        )
         try:
             yield _connect(self._scheme, self._bucket, self._prefix, self._retry_s, settings)
         except (exceptions.BaseError, OSError) as error:

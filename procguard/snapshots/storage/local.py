@@ -34,7 +34,7 @@ class LocalStorage:
 
     def entries(self, directory: str, prefix: str = "") -> list[Entry]:
         found = []
-        for name in (each for each in self.names(directory) if each.startswith(prefix)):
+        for name in (name for name in self.names(directory) if name.startswith(prefix)):
             with suppress(FileNotFoundError):
                 status = (self.path / directory / name).stat()
                 found.append(Entry(name, status.st_size, status.st_mtime, str(status.st_mtime_ns)))

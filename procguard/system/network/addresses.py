@@ -93,7 +93,9 @@ def extra_gloo_environment(environ: Mapping[str, str], *, has_gloo_group: bool) 
 
 def _default_gloo_address(interfaces: Interfaces) -> str:
     named = resolve(socket.gethostname())
-    return next((each for each in named if is_loopback(each) or interface_of(each, interfaces)), LOOPBACK)
+    return next(
+        (address for address in named if is_loopback(address) or interface_of(address, interfaces)), LOOPBACK
+    )
 
 
 def _listens_on(address: str) -> bool:
@@ -103,7 +105,10 @@ def _listens_on(address: str) -> bool:
     process = psutil.Process()
     connections = getattr(process, "net_connections", None) or process.connections  # renamed in psutil 6
     try:
-        return any(each.status == psutil.CONN_LISTEN and address in each.laddr for each in connections("tcp"))
+        return any(
+            connection.status == psutil.CONN_LISTEN and address in connection.laddr
+            for connection in connections("tcp")
+        )
     except (OSError, psutil.Error):  # a sandbox may hide /proc/net
         return True
 
@@ -111,7 +116,7 @@ def _listens_on(address: str) -> bool:
 def is_local(host: str) -> bool:
     """Return whether ``host`` is a name or address of this host."""
     interfaces = local_interfaces()
-    return any(is_loopback(each) or interface_of(each, interfaces) for each in resolve(host))
+    return any(is_loopback(address) or interface_of(address, interfaces) for address in resolve(host))
 
 
 def is_remote_address(text: str) -> bool:

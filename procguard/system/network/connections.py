@@ -30,7 +30,7 @@ def connections_of(pid: int) -> list[Connection]:
         with suppress(FileNotFoundError):
             files.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
     tables = (proc.read_entry(f"{pid}/net/{name}") or b"" for name in ("tcp", "tcp6"))
-    return [each for table in tables for each in _parse(table.decode(), files)]
+    return [connection for table in tables for connection in _parse(table.decode(), files)]
 
 
 def _parse(table: str, files: Collection[str]) -> Iterator[Connection]:

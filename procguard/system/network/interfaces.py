@@ -40,14 +40,14 @@ def select_address(names: str, interfaces: Interfaces, current: str) -> str | No
     """
     excludes = names.startswith("^")
     is_exact = names.removeprefix("^").startswith("=")
-    patterns = [each.strip() for each in names.lstrip("^=").split(",") if each.strip()]
+    patterns = [name.strip() for name in names.lstrip("^=").split(",") if name.strip()]
     matches = [
         [name for name in interfaces if (name == pattern if is_exact else name.startswith(pattern))]
         for pattern in patterns
     ]
     if excludes:
         matches = [
-            [name for name in interfaces if name != "lo" and not any(name in each for each in matches)]
+            [name for name in interfaces if name != "lo" and not any(name in match for match in matches)]
         ]
     addresses = [address for name in next(filter(None, matches), []) for address in interfaces[name]]
     return current if current in addresses else next(iter(addresses), None)

@@ -136,7 +136,7 @@ def probe_access(host: str, port: int) -> Access:
     """The first probe has no key, so an open server logs no failed handshake."""
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
-        for address in sorted({str(each[4][0]) for each in found}, key=lambda each: ":" in each):
+        for address in sorted({str(info[4][0]) for info in found}, key=lambda address: ":" in address):
             outcome = _probe_handshake(address, port, None)
             if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return Access.OPEN

@@ -29,4 +29,4 @@ class Journal:
         if entries:
             # Closing the file makes NFS send it. The leading newline ends an interrupted line.
             with self._path.open("a", encoding="ascii") as file:
-                file.write("".join(f"\n{json.dumps(each)}" for each in entries))
+                file.write("".join(f"\n{json.dumps(entry)}" for entry in entries))

@@ -58,7 +58,7 @@ def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
             # Another job may have taken the version before this one wrote to it, which only rank 0 does.
             root = absolute(os.path.expanduser(os.path.expandvars(logger.root_dir)))
             files = [*ledger.files(CSV), *ledger.files(TENSORBOARD)]
-            if ledger.rank != "0" or any(each.startswith(f"{root}/version_{earlier}/") for each in files):
+            if ledger.rank != "0" or any(file.startswith(f"{root}/version_{earlier}/") for file in files):
                 version = earlier
         ledger.set(key, version)
     return version

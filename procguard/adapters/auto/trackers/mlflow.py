@@ -81,7 +81,7 @@ def _log_batch(
     with tolerating_errors(TRACKER):
         if run := _follower(runs, client, run_id):
             count = len(metrics) + len(params)
-            params = [each for each in params if run.accepts(each.key, each.value)]
+            params = [param for param in params if run.accepts(param.key, param.value)]
             metrics = run.new_metrics(metrics)
             has_dropped = len(metrics) + len(params) < count
     result = original(client, run_id, metrics, params, *args, **kwargs)
@@ -154,16 +154,16 @@ class _Run:
     def _send_missing(self, client: Any, recent: Sequence[_Metric]) -> None:
         """The queue has several threads, so the store's newest step proves nothing about earlier ones."""
         stored = Counter(
-            (key, each.step, each.timestamp)
-            for key in {each.key for each in recent}
-            for each in client.get_metric_history(self._id, key)
+            (key, point.step, point.timestamp)
+            for key in {metric.key for metric in recent}
+            for point in client.get_metric_history(self._id, key)
         )
         metric_type = import_module("mlflow.entities").Metric
         missing = []
-        for each in recent:
-            stored[each.key, each.step, each.timestamp] -= 1
-            if stored[each.key, each.step, each.timestamp] < 0:
-                missing.append(metric_type(*each))
+        for metric in recent:
+            stored[metric.key, metric.step, metric.timestamp] -= 1
+            if stored[metric.key, metric.step, metric.timestamp] < 0:
+                missing.append(metric_type(*metric))
         for start in range(0, len(missing), BATCH_METRICS_MAX):
             client.store.log_batch(self._id, missing[start : start + BATCH_METRICS_MAX], [], [])
 
@@ -177,12 +177,12 @@ class _Run:
     def new_metrics(self, metrics: Sequence[Any]) -> list[Any]:
         new = []
         entries = []
-        for each in metrics:
-            entry = _Metric(each.key, _as_float(each.value), int(each.timestamp), int(each.step))
+        for metric in metrics:
+            entry = _Metric(metric.key, _as_float(metric.value), int(metric.timestamp), int(metric.step))
             if entry.key.startswith(SYSTEM_PREFIX):
-                new.append(each)
+                new.append(metric)
             elif self._runs.is_new(self._history, (entry.key, entry.step)):
-                new.append(each)
+                new.append(metric)
                 entries.append(entry)
         self._journal.extend(entries)
         return new

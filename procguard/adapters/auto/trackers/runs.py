@@ -92,7 +92,7 @@ class Runs:
         for key in [key for key, has_ended in list(self.has_ended.items()) if has_ended()]:
             self.ledger.closed.add(key)
             del self.has_ended[key]
-        positions = self._loaded | {key: each.save() for key, each in list(self.histories.items())}
+        positions = self._loaded | {key: history.save() for key, history in list(self.histories.items())}
         return {"positions": positions, "closed": sorted(self.ledger.closed)}
 
     def load(self, record: RunsRecord) -> list[str]:

@@ -59,7 +59,11 @@ def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any
     with tolerating_errors(TRACKER):
         path = absolute(getattr(writer.event_writer, "_ev_writer", writer.event_writer)._file_name)
         directory = os.path.dirname(path)
-        earlier = [each for each in runs.ledger.files(TRACKER) if os.path.dirname(each) == directory]
+        earlier = [
+            event_file
+            for event_file in runs.ledger.files(TRACKER)
+            if os.path.dirname(event_file) == directory
+        ]
         runs.ledger.add_file(TRACKER, path)
         runs.flushes[writer] = _flush
         runs.writers[writer] = runs.history(f"{TRACKER} {directory}", _identities_in(earlier, event_type))
@@ -78,7 +82,7 @@ def _add_event(
 
 
 def _identity(event: Any, step: Any = None) -> Hashable:
-    return event.step if step is None else int(step), *(each.tag for each in event.summary.value)
+    return event.step if step is None else int(step), *(value.tag for value in event.summary.value)
 
 
 def _identities_in(paths: list[str], event_type: Any) -> Iterator[Hashable]:

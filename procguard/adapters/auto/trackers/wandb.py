@@ -70,7 +70,7 @@ def _chosen_id(arguments: Mapping[str, Any]) -> Any:
 
 def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, **kwargs: Any) -> Any:
     """A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes."""
-    if any(config is each for each in runs.followers.get(RESUMED_CONFIGS, ())):
+    if any(config is resumed for resumed in runs.followers.get(RESUMED_CONFIGS, ())):
         args = args[:2]
         kwargs = kwargs | {"allow_val_change": True}
     return original(config, *args, **kwargs)
@@ -159,9 +159,9 @@ class _Run:
 
 def _plain_values(data: Mapping[Any, Any]) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    for name, each in data.items():
-        is_number = hasattr(each, "item") and hasattr(each, "shape") and math.prod(each.shape) == 1
-        value = each.item() if is_number else each
+    for name, logged in data.items():
+        is_number = hasattr(logged, "item") and hasattr(logged, "shape") and math.prod(logged.shape) == 1
+        value = logged.item() if is_number else logged
         if isinstance(value, Mapping):
             values[str(name)] = _plain_values(value)
         elif isinstance(value, (int, float, str)):

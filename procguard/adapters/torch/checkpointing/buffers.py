@@ -59,8 +59,8 @@ class Buffer:
     def arrange(self, chunks: tuple[Chunk, ...]) -> None:
         """Create the views. Only a chunk that stays in its place keeps its view and its content ID."""
         assert self._whole is not None
-        first_at = {each.start: each for each in reversed(chunks)}
-        places = {each.key: each for each in reversed(first_at.values())}
+        first_at = {chunk.start: chunk for chunk in reversed(chunks)}
+        places = {chunk.key: chunk for chunk in reversed(first_at.values())}
         for key, chunk in self._places.items():
             if places.get(key) != chunk:
                 self.views.pop(key, None)
@@ -139,10 +139,12 @@ class Versions:
 
     def __init__(self, keys: Iterable[str], tensors: Mapping[str, torch.Tensor]) -> None:
         self._tensors = {key: tensors[key] for key in keys}
-        self._seen = {key: internals.version_of(each) for key, each in self._tensors.items()}
+        self._seen = {key: internals.version_of(tensor) for key, tensor in self._tensors.items()}
 
     def changed(self) -> list[str]:
-        return [key for key, each in self._tensors.items() if internals.version_of(each) != self._seen[key]]
+        return [
+            key for key, tensor in self._tensors.items() if internals.version_of(tensor) != self._seen[key]
+        ]
 
 
 @cache

@@ -135,11 +135,11 @@ class Capturer:
             data, specs = zip(*map(_local_data, tensors, paths), strict=True)
         # A state has thousands of tensors and rarely changes its form, so compare them all at once.
         metadata = list(map(_metadata_of, data))
-        for path, each, (_, _, layout, _) in zip(paths, data, metadata, strict=True):
+        for path, local_data, (_, _, layout, _) in zip(paths, data, metadata, strict=True):
             if layout is not torch.strided:
-                _dense(each, path)  # raises, because it has no address
+                _dense(local_data, path)  # raises, because it has no address
         parameters = self._model.parameters
-        frozen = [name for name, each in parameters.items() if not each.requires_grad]
+        frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
         signature = _Signature((paths, metadata, specs), (len(parameters), frozen), _aliases(data))
         if signature != self._last.signature:
             used = self._last.nodes
@@ -149,7 +149,9 @@ class Capturer:
             rest = self._traverse(dict(islice(state.items(), kept, None)), starts[kept])[0]
             structure[1 + 2 * kept :] = rest[1:]
         last = self._last
-        tensors_by_key, data_by_key = (dict(zip(last.keys, each, strict=True)) for each in (tensors, data))
+        tensors_by_key, data_by_key = (
+            dict(zip(last.keys, column, strict=True)) for column in (tensors, data)
+        )
         return Capture(
             structure, last.shards, tensors_by_key, data_by_key, last.trained, last.paths, last.aliases
         )
@@ -186,18 +188,18 @@ class Capturer:
             raise _unsupported(path[:4], f"it is nested deeper than {DEPTH_MAX} levels, or contains itself")
         if kind in (dict, OrderedDict, Counter):
             node = [kind.__name__]
-            for key, each in value.items():
+            for key, item in value.items():
                 if type(key) is str and key.isascii():
                     name = key
                 elif type(key) in (str, int):
                     name = _scalar(key, path)
                 else:
                     raise _unsupported(path, f"its key {key!r} is neither a str nor an int")
-                visit = self._tensor if type(each) in PLAIN_TENSOR_TYPES else self._node
-                node += name, visit(each, (*path, key))
+                visit = self._tensor if type(item) in PLAIN_TENSOR_TYPES else self._node
+                node += name, visit(item, (*path, key))
             return node
         if kind in (list, tuple):
-            return [kind.__name__, *(self._node(each, (*path, index)) for index, each in enumerate(value))]
+            return [kind.__name__, *(self._node(item, (*path, index)) for index, item in enumerate(value))]
         if kind is np.ndarray or isinstance(value, np.generic):
             return self._numpy(value, path)
         return _scalar(value, path)
@@ -229,7 +231,7 @@ class Capturer:
         kept = signature.common_tensors(last.signature)
         entries = last.entries[:kept]
         taken = set(last.keys[:kept])
-        cache = {last.paths[each.shard.key]: each for each in last.entries[kept:]}
+        cache = {last.paths[entry.shard.key]: entry for entry in last.entries[kept:]}
         for path, tensor, data, spec in islice(found, kept, None):
             parameter = self._model.parameter_at(path)
             is_frozen = self._model.is_frozen_at(path)
@@ -245,9 +247,9 @@ class Capturer:
                 )
             entries.append(entry)
             taken.add(entry.shard.key)
-        shards = [each.shard for each in entries]
-        nodes = [each.node for each in entries]
-        keys = [each.key for each in shards]
+        shards = [entry.shard for entry in entries]
+        nodes = [entry.node for entry in entries]
+        keys = [shard.key for shard in shards]
         references = set()
         for index, first in aliases.items():
             tied = entries[index]
@@ -265,8 +267,8 @@ class Capturer:
             entries,
             nodes,
             keys,
-            frozenset(each.shard.key for each in entries if each.is_trained),
-            [each for each in shards if 0 not in each.sizes and each.key not in references],
+            frozenset(entry.shard.key for entry in entries if entry.is_trained),
+            [shard for shard in shards if 0 not in shard.sizes and shard.key not in references],
             dict(zip(keys, signature.columns[0], strict=True)),
             {keys[index]: keys[first] for index, first in aliases.items()},
         )
@@ -288,9 +290,9 @@ class Capturer:
         mesh = tensor.device_mesh
         placements = tuple(tensor.placements)
         if (key := (mesh, placements, tensor.shape)) not in self._shardings:
-            if any(each.is_partial() for each in placements):
+            if any(placement.is_partial() for placement in placements):
                 raise _unsupported(path, "it is a DTensor with a pending reduction")
-            dimensions = [getattr(each, "dim", None) for each in placements]
+            dimensions = [getattr(placement, "dim", None) for placement in placements]
             along = tuple(
                 slice(None) if dimension is None else index
                 for dimension, index in zip(dimensions, mesh.get_coordinate() or (), strict=False)

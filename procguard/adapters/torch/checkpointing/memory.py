@@ -79,7 +79,7 @@ class SnapshotMemory:
         """Return the mirrors that this node holds for another node. Closing ``stack`` closes them."""
         with suppress(OSError):
             if self.mirror_link is not None:
-                return snapshots_in([stack.enter_context(closing(each)) for each in self.mirror_link.held()])
+                return snapshots_in([stack.enter_context(closing(slot)) for slot in self.mirror_link.held()])
         return []
 
 

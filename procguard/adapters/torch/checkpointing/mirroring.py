@@ -50,7 +50,7 @@ def needs_mirror(capture: Capture, nodes: Sequence[str]) -> bool:
 
     Scalars do not count, because each rank has its own step counter for a sharded parameter.
     """
-    groups = {each.holders for each in capture.shards if each.sizes and each.key in capture.trained}
+    groups = {shard.holders for shard in capture.shards if shard.sizes and shard.key in capture.trained}
     return any({nodes[rank] for rank in holders} != set(nodes) for holders in groups)
 
 
@@ -82,11 +82,13 @@ class Mirroring:
 
         Only the first rank of a node passes the ``mirrors`` that the node holds.
         """
-        common = set.intersection(*map(set, self._ranks.gather([each.name for each in own])))
-        self._held = self._ranks.gather([each.name for each in mirrors or ()])
+        common = set.intersection(*map(set, self._ranks.gather([snapshot.name for snapshot in own])))
+        self._held = self._ranks.gather([mirror.name for mirror in mirrors or ()])
         counts = Counter(name for names in self._held for name in names if name in common)
         return max(
-            (each for each in own if counts[each.name]), key=lambda each: counts[each.name], default=None
+            (snapshot for snapshot in own if counts[snapshot.name]),
+            key=lambda snapshot: counts[snapshot.name],
+            default=None,
         )
 
     def pair(self, session: str, kept: Snapshot | None, *, is_wanted: bool) -> bool:
@@ -104,7 +106,7 @@ class Mirroring:
                 own = [socket.gethostname(), msgspec.to_builtins(link.listen(host, self._neighbors))]
         except (OSError, ConfigError) as error:
             _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
-        found = [each for each in ranks.gather(own) if each]
+        found = [of_rank for of_rank in ranks.gather(own) if of_rank]
         if len(found) < len(set(self._nodes)):
             self.drop()
             return False

@@ -117,7 +117,7 @@ class Protection:
         is_restarted = self.step and TrainerSettings.read().restart_count
         if self._outlives_process and not (is_restarted or self._caveat):
             text = f"The job is protected: its snapshot of step {part.step} has {format_bytes(sum(sizes))}."
-            if names := sorted({name for each in lacking for name in each}):
+            if names := sorted({name for of_rank in lacking for name in of_rank}):
                 text += f" It lacks {join_names(names, NAMES_MAX)}, which cannot be saved."
             self._console.show(text)
             self._has_warned = False
@@ -127,7 +127,7 @@ class Protection:
         """Return the size of this rank's part, what it lacks, and why it could not be restored."""
         try:
             part = msgspec.json.decode(msgspec.json.encode(part), type=resolved(Part))
-            size = sum({each.start: each.length for each in part.chunks if not each.is_spare}.values())
+            size = sum({chunk.start: chunk.length for chunk in part.chunks if not chunk.is_spare}.values())
             return size, self._check.rehearse(DryReader(part)), ""
         except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told
             return 0, [], error_text(error)

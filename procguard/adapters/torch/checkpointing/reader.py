@@ -78,15 +78,15 @@ class Reader:
         # After resharding, a rank's shards were saved at about the same relative position in the world.
         sources = set(self.part.sources)
         center = (rank + 0.5) * self.part.ranks / size - 0.5
-        others = (each for each in parts.ranks if each != own)
-        self._unread = deque(sorted(others, key=lambda each: (each not in sources, abs(each - center))))
+        others = (rank for rank in parts.ranks if rank != own)
+        self._unread = deque(sorted(others, key=lambda rank: (rank not in sources, abs(rank - center))))
         self._file_of = file_of
         self._verify_checksums = verify_checksums
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
         files = {
-            holder: partial(pread_into, each.slot.descriptor) for holder, each in snapshot.by_rank.items()
+            holder: partial(pread_into, sealed.slot.descriptor) for holder, sealed in snapshot.by_rank.items()
         }
         parts = Parts(sorted(files), lambda holder: snapshot.by_rank[holder].metadata.part)
         return cls(
@@ -117,7 +117,7 @@ class Reader:
         """
         node = self.part.state
         for key in path:
-            node = next(value for each, value in _items(node) if each == key)
+            node = next(value for name, value in _items(node) if name == key)
         return self._value(node, path, template, model)
 
     def verify(self, value: Any) -> None:
@@ -168,7 +168,7 @@ class Reader:
             examples = dict(enumerate(template)) if isinstance(template, (list, tuple)) else template
             examples = examples if isinstance(examples, dict) else {}
             items = {
-                key: self._value(each, (*path, key), examples.get(key), model) for key, each in _items(node)
+                key: self._value(child, (*path, key), examples.get(key), model) for key, child in _items(node)
             }
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
@@ -200,14 +200,14 @@ class Reader:
         parameter = model.parameter_at(path)
         live = subclasses.inner_tensors(template) if subclasses.is_wrapper(template) else {}
         inner = {}
-        for name, each in _items(fields.pop(subclasses.INNER_KEY)):
-            if each[0] != "tensor":
-                inner[name] = self._value(each, path, live.get(name), model)
+        for name, child in _items(fields.pop(subclasses.INNER_KEY)):
+            if child[0] != "tensor":
+                inner[name] = self._value(child, path, live.get(name), model)
             elif parameter is not None and name in live:
-                inner[name] = self._tensor(TensorNode(*each[1:]), live[name], live[name])
+                inner[name] = self._tensor(TensorNode(*child[1:]), live[name], live[name])
             else:
-                inner[name] = self._tensor(TensorNode(*each[1:]), None, None)
-        record = {key: self._value(each, (key,), None, model) for key, each in fields.items()}
+                inner[name] = self._tensor(TensorNode(*child[1:]), None, None)
+        record = {key: self._value(child, (key,), None, model) for key, child in fields.items()}
         return record | {subclasses.INNER_KEY: inner}
 
     def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, model: ModelState) -> Any:
@@ -275,7 +275,7 @@ def _can_overwrite(live: Any, node: TensorNode, path: KeyPath) -> bool:
     """A module's extra state is left to its ``set_extra_state``."""
     if not isinstance(live, torch.Tensor) or not is_dense(live) or live.is_inference() or 0 in live.stride():
         return False
-    is_extra = any(str(each).endswith(EXTRA_STATE_SUFFIX) for each in path)
+    is_extra = any(str(component).endswith(EXTRA_STATE_SUFFIX) for component in path)
     return not is_extra and list(live.shape) == node.shape and live.dtype == _dtype(node.dtype)
 
 

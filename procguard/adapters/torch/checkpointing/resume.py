@@ -74,14 +74,14 @@ class Resumption:
         self._has_consolidated = False
         self._restored: str | None = None
         sealed = filter(None, (slot.read_sealed() for slot in slots))
-        indexes = [each.metadata for each in (*sealed, *(mirrors or ()))]
-        traces = [(each.job.since, each.part.step, session_of(each.part.snapshot)) for each in indexes]
+        indexes = [held.metadata for held in (*sealed, *(mirrors or ()))]
+        traces = [(index.job.since, index.part.step, session_of(index.part.snapshot)) for index in indexes]
         self._trace = max(traces, default=(0.0, 0, ""))
         """The start, highest step and session of the latest attempt that has left a snapshot on this node."""
         self.reached_step = 0
         self._directory = directory
         self._ranks = ranks
-        self._snapshots = {each.name: each for each in snapshots_in(slots)}
+        self._snapshots = {snapshot.name: snapshot for snapshot in snapshots_in(slots)}
 
     def run(self, read: Callable[[Reader], dict[str, Any]], files: ExitStack) -> Resumed | None:
         """Call ``read`` on each candidate until one is intact. Returns None if there are no candidates.
@@ -97,7 +97,9 @@ class Resumption:
         _, step, session = max(self._ranks.gather(self._trace))
         self.reached_step = max(self._ranks.gather(max(step, self._staged_step(session))))
         while candidates := [
-            each for each in self._candidates() if each.snapshot or each.step not in damaged
+            candidate
+            for candidate in self._candidates()
+            if candidate.snapshot or candidate.step not in damaged
         ]:
             best = max(candidates)
             chosen = self._with_whole_step(best, candidates)
@@ -110,7 +112,7 @@ class Resumption:
             outcome = self._ranks.run_on_all_ranks(attempt)
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
-                if (newest := max(each.step for each in candidates)) > best.step:
+                if (newest := max(candidate.step for candidate in candidates)) > best.step:
                     self._warn(
                         f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
                         "failed before they completed a step"
@@ -177,22 +179,23 @@ class Resumption:
         rank = self._ranks.rank
         size = self._ranks.size
         own = [
-            (not each.is_suspect, each.step, each.name)
-            for each in self._snapshots.values()
-            if rank in each.by_rank and each.metadata.part.ranks == size
+            (not snapshot.is_suspect, snapshot.step, snapshot.name)
+            for snapshot in self._snapshots.values()
+            if rank in snapshot.by_rank and snapshot.metadata.part.ranks == size
         ]
         offers = self._ranks.gather(own)
-        names = set.intersection(*({name for _, _, name in each} for each in offers))
+        names = set.intersection(*({name for _, _, name in offer} for offer in offers))
         in_memory = [
-            min(Candidate(*offer) for each in offers for offer in each if offer[2] == name) for name in names
+            min(Candidate(*offer) for of_rank in offers for offer in of_rank if offer[2] == name)
+            for name in names
         ]
         if not in_memory and not self._has_consolidated:
             self._consolidate(may_restore=True)
             return self._candidates()
         steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
         # The launcher saves a snapshot before a pause. That copy is no better if memory has an alternative.
-        suspect = {each.step for each in in_memory if not each.is_trusted}
-        if not any(each.is_trusted for each in in_memory):
+        suspect = {candidate.step for candidate in in_memory if not candidate.is_trusted}
+        if not any(candidate.is_trusted for candidate in in_memory):
             suspect.clear()
         return in_memory + [Candidate(step not in suspect, step, "") for step in self._ranks.gather(steps)[0]]
 
@@ -210,7 +213,9 @@ class Resumption:
         self.reached_step = max(self.reached_step, step)
         self._restored = consolidation.restored
         self._snapshots = {
-            each.name: each for each in snapshots_in(self._memory.slots) if each.name == self._restored
+            snapshot.name: snapshot
+            for snapshot in snapshots_in(self._memory.slots)
+            if snapshot.name == self._restored
         }
         self._has_consolidated = True
 
@@ -263,7 +268,7 @@ def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared:
         return
     if holders[-1] and nodes and not any(node.group for node in nodes):  # a comparison had found it equal
         return
-    if len(holders) < saved_ranks or len({_own_optimizer_state(part_of(each)) for each in holders}) > 1:
+    if len(holders) < saved_ranks or len({_own_optimizer_state(part_of(holder)) for holder in holders}) > 1:
         _log.warning(
             "The optimizer state may differ between ranks. The checkpoint has that of %d of %d ranks, and %d "
             "ranks resume from it, so some continue with the state of another rank",

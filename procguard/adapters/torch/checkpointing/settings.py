@@ -117,7 +117,7 @@ class ScriptSettings:
 
 
 def _model_settings(model: nn.Module) -> dict[str, Any]:
-    dtypes = sorted({str(each.dtype) for each in model.parameters()})
+    dtypes = sorted({str(parameter.dtype) for parameter in model.parameters()})
     seed = torch.initial_seed()
     return {"the model's dtype": " and ".join(dtypes)} | (
         {TORCH_SEED: seed} if seed < RANDOM_SEEDS_FROM else {}
@@ -182,7 +182,7 @@ def _plain(value: Any) -> Any:
     if value is None or type(value) in (bool, int, float, str) or isinstance(value, torch.dtype):
         return value
     if isinstance(value, (list, tuple)):
-        return [_plain(each) for each in value]
+        return [_plain(item) for item in value]
     if isinstance(value, dict):
-        return {_plain(key): _plain(each) for key, each in value.items()}
+        return {_plain(key): _plain(item) for key, item in value.items()}
     raise TypeError

@@ -331,7 +331,7 @@ class Snapshotter:
     def drop_newest(self) -> bool:
         """Drop this rank's part of the newest snapshot if it has an older one. Returns whether it did."""
         pool = self._pool
-        steps = [held.metadata.part.step for each in pool.buffers if (held := each.slot.read_sealed())]
+        steps = [held.metadata.part.step for buffer in pool.buffers if (held := buffer.slot.read_sealed())]
         if pool.newest is None or min(steps, default=pool.newest.step) >= pool.newest.step:
             return False
         pool.clear(pool.newest.buffer)

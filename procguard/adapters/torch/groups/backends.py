@@ -96,7 +96,7 @@ def check_gloo_interfaces() -> list[str]:
     """Return the interfaces in GLOO_SOCKET_IFNAME. Raises ``ConfigError`` for one that does not exist."""
     names = [name.strip() for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name.strip()]
     for name in names:
-        if name.partition(":")[0] not in (known := [each for _, each in socket.if_nameindex()]):
+        if name.partition(":")[0] not in (known := [interface for _, interface in socket.if_nameindex()]):
             raise ConfigError(f"GLOO_SOCKET_IFNAME names {name!r}, which does not exist; use one of {known}")
     return names
 

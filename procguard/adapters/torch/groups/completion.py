@@ -91,7 +91,7 @@ class CompletionWatcher:
         on_start()
         left: list[Operation] = []
         while (operation := self._launched.get()) is not None:
-            left = [each for each in left if not each.is_released()]
+            left = [item for item in left if not item.is_released()]
             if self._is_closed or not self._await(operation) or not operation.is_released():
                 left.append(operation)
             del operation  # do not keep the operation's tensors alive while the queue is empty

@@ -138,7 +138,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
         except CollectiveTimeout as error:
             ranks = missing_ranks(config)
-            absent = ", ".join(f"replica rank {each} ({handles[each]})" for each in ranks)
+            absent = ", ".join(f"replica rank {rank} ({handles[rank]})" for rank in ranks)
             text = f"{error}: waiting for {absent or 'torch to connect the ranks'}"
             raise CollectiveTimeout(text, quorum_id, ranks) from None
 
@@ -195,8 +195,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         flats = task.payload.flats
         (step, op, digest, _) = announcement
         quorum.register(task)
-        if quorum.may_use_ring and flats and RING_DTYPES.issuperset([each.dtype for each in flats]):
-            in_place = InPlace(step, op, digest, [each.numpy() for each in flats])
+        if quorum.may_use_ring and flats and RING_DTYPES.issuperset([flat.dtype for flat in flats]):
+            in_place = InPlace(step, op, digest, [flat.numpy() for flat in flats])
             self._announce(quorum, in_place, partial(quorum.finish, task))
         else:
             self._announce(quorum, announcement, partial(quorum.launch, task))

@@ -110,7 +110,7 @@ class RankGroup:
         own = torch.frombuffer(bytearray(content.ljust(length)), dtype=torch.uint8)
         gathered = [torch.empty_like(own) for _ in range(self.size)]
         self._wait(dist.all_gather(gathered, own, self._group, async_op=True))
-        return [json.loads(each.numpy().tobytes()) for each in gathered]
+        return [json.loads(encoded.numpy().tobytes()) for encoded in gathered]
 
     def send(self, rank: int, content: bytes) -> None:
         """Send to a rank that calls ``receive``. Both block without calling ``check``."""

@@ -138,7 +138,7 @@ def parameter_ids(module: Any) -> set[int]:
             if id(child) not in seen:
                 seen.add(id(child))
                 modules.append(child)
-    return {id(parameter) for each in modules for parameter in each._parameters.values()}
+    return {id(parameter) for submodule in modules for parameter in submodule._parameters.values()}
 
 
 def has_state_dict_hooks(module: Any) -> bool:
@@ -169,7 +169,7 @@ PRUNED_SUFFIXES = ("_orig", "_mask")
 def pruned_names(module: Any) -> list[str]:
     """Return the names under which ``torch.nn.utils.prune`` computes a module's masked parameters."""
     hooks = module._forward_pre_hooks.values()
-    return [each._tensor_name for each in hooks if isinstance(each, BasePruningMethod)]
+    return [hook._tensor_name for hook in hooks if isinstance(hook, BasePruningMethod)]
 
 
 def is_optimizer_key(name: str) -> bool:
@@ -225,7 +225,7 @@ def fsdp_parameter_groups(module: Any) -> list[Any]:
 
 def fsdp_parameters(group: Any) -> list[Any]:
     # FSDP's ``sharded_param`` references are stale from a load by assignment until the next forward pass.
-    return [getattr(each._module_info.module, each._module_info.param_name) for each in group.fsdp_params]
+    return [getattr(param._module_info.module, param._module_info.param_name) for param in group.fsdp_params]
 
 
 def unscales_gradients_itself(optimizer: Any) -> bool:

@@ -29,7 +29,11 @@ def sort_buckets(ddp: Any) -> bool:
 
 
 def bucket_order(ddp: Any) -> list[nn.Parameter]:
-    return [each for bucket in ddp.reducer._get_zeros_like_grad_buckets() for each in bucket.parameters()]
+    return [
+        parameter
+        for bucket in ddp.reducer._get_zeros_like_grad_buckets()
+        for parameter in bucket.parameters()
+    ]
 
 
 def rehearse_backward(ddp: Any, arrivals: Sequence[nn.Parameter]) -> None:

@@ -40,10 +40,10 @@ def is_called_by_generator(depth: int) -> bool:
 def next_index_of(iterator: object) -> int | None:
     """Return the next index of an ``enumerate`` around ``iterator``, if there is one. This is slow."""
     holders = gc.get_referrers(iterator)
-    wrappers = [each for each in holders if type(each) in (zip, islice, GeneratorType)]
-    for each in [*holders, *(gc.get_referrers(*wrappers) if wrappers else ())]:
-        if type(each) is enumerate:
-            return int(each.__reduce__()[1][1])
+    wrappers = [holder for holder in holders if type(holder) in (zip, islice, GeneratorType)]
+    for holder in [*holders, *(gc.get_referrers(*wrappers) if wrappers else ())]:
+        if type(holder) is enumerate:
+            return int(holder.__reduce__()[1][1])
     return None
 
 

@@ -19,8 +19,14 @@ def variables_of(generator: GeneratorType[Any, Any, Any]) -> tuple[list[Any], di
     if (frame := generator.gi_frame) is None:
         return [], {}
     ignored = frame, frame.f_globals, frame.f_builtins
-    held = [each for each in gc.get_referents(generator, frame) if not any(each is it for it in ignored)]
-    return held + gc.get_referents(*(each for each in held if type(each) is CellType)), frame.f_globals
+    held = [
+        referent
+        for referent in gc.get_referents(generator, frame)
+        if not any(referent is it for it in ignored)
+    ]
+    return held + gc.get_referents(
+        *(referent for referent in held if type(referent) is CellType)
+    ), frame.f_globals
 
 
 @lru_cache(maxsize=1024)
@@ -29,7 +35,9 @@ def consulted_names(code: CodeType) -> frozenset[str]:
 
     Every use counts, except ``name.append(x)``, ``name.extend(x)``, ``name += x`` and ``name[0] += x``.
     """
-    steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    steps = [
+        instruction for instruction in dis.get_instructions(code) if instruction.opname != "EXTENDED_ARG"
+    ]
     uses = Counter[str]()
     for first, second, third in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
         if first.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
@@ -40,5 +48,5 @@ def consulted_names(code: CodeType) -> frozenset[str]:
         adds = (first.opname, first.argrepr) in (("INPLACE_ADD", ""), ("BINARY_OP", "+="))
         if adds and second.opname in ("STORE_GLOBAL", "STORE_DEREF"):
             uses[second.argval] -= 1
-    nested = [consulted_names(each) for each in code.co_consts if type(each) is CodeType]
+    nested = [consulted_names(const) for const in code.co_consts if type(const) is CodeType]
     return frozenset(name for name, count in uses.items() if count > 0).union(*nested)

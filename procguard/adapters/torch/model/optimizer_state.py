@@ -16,14 +16,14 @@ class OptimizerList:
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        return [group for each in self.optimizers for group in each.param_groups]
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[int, Any] = {}
         groups = []
         first = 0
-        for each in self.optimizers:
-            own = each.state_dict()
+        for optimizer in self.optimizers:
+            own = optimizer.state_dict()
             state |= {first + index: values for index, values in own["state"].items()}
             groups += [
                 group | {"params": [first + i for i in group["params"]]} for group in own["param_groups"]
@@ -33,11 +33,11 @@ class OptimizerList:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         remaining = iter(state_dict["param_groups"])
-        for each in self.optimizers:
-            groups = [next(remaining) for _ in each.param_groups]
+        for optimizer in self.optimizers:
+            groups = [next(remaining) for _ in optimizer.param_groups]
             indices = {index for group in groups for index in group["params"]}
             state = {index: values for index, values in state_dict["state"].items() if index in indices}
-            each.load_state_dict({"state": state, "param_groups": groups})
+            optimizer.load_state_dict({"state": state, "param_groups": groups})
 
 
 def optimizers_in(optimizer: Any) -> list[Any]:
@@ -52,7 +52,7 @@ def is_stock(optimizer: Any) -> bool:
 
     Other optimizers may divide their work among the ranks, so that each rank has a different state.
     """
-    return all(type(each).step.__module__.startswith("torch.optim.") for each in optimizers_in(optimizer))
+    return all(type(inner).step.__module__.startswith("torch.optim.") for inner in optimizers_in(optimizer))
 
 
 def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Collection[int] = ()) -> None:
@@ -63,14 +63,14 @@ def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Colle
     """
     indices = [index for group in state.get("param_groups", ()) for index in group["params"]]
     saved = {index: values for index, values in state.get("state", {}).items() if index not in converted}
-    groups = [list(each.param_groups) for each in optimizers_in(optimizer)]
+    groups = [list(inner.param_groups) for inner in optimizers_in(optimizer)]
     optimizer.load_state_dict(state)
-    for each, before in zip(optimizers_in(optimizer), groups, strict=True):
-        _reuse_groups(each.param_groups, before)
+    for inner, before in zip(optimizers_in(optimizer), groups, strict=True):
+        _reuse_groups(inner.param_groups, before)
     owners = [
-        (each, parameter)
-        for each in optimizers_in(optimizer)
-        for group in each.param_groups
+        (inner, parameter)
+        for inner in optimizers_in(optimizer)
+        for group in inner.param_groups
         for parameter in group["params"]
     ]
     for index, (owner, parameter) in zip(indices, owners, strict=False):

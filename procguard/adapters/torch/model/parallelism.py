@@ -32,7 +32,11 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
 
 def fsdp_units(model: nn.Module) -> dict[int, int]:
     """Map each parameter's ``id`` to its innermost FSDP module. Gradients arrive in descending order."""
-    return {id(each): unit for unit, module in enumerate(fsdp_modules(model)) for each in module.parameters()}
+    return {
+        id(parameter): unit
+        for unit, module in enumerate(fsdp_modules(model))
+        for parameter in module.parameters()
+    }
 
 
 def ddp_modules(model: nn.Module) -> list[Any]:
@@ -48,14 +52,14 @@ def compute_device(parameter: torch.Tensor) -> torch.device:
 
 def describe(model: nn.Module) -> str:
     """Summarize the trainable parameters in one line, to check that replicas run the same model."""
-    trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
-    shapes = [(tuple(each.shape), str(each.dtype)) for each in trained.values()]
-    size = sum(each.numel() for each in trained.values())
+    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    shapes = [(tuple(parameter.shape), str(parameter.dtype)) for parameter in trained.values()]
+    size = sum(parameter.numel() for parameter in trained.values())
     # Do not change the summary's format, because replicas on different ProcGuard releases compare it.
     summary = f"{len(shapes)} parameters of {size:,} elements (shapes {_checksum(shapes)})"
-    if not any(is_dtensor(each) for each in trained.values()):
+    if not any(is_dtensor(parameter) for parameter in trained.values()):
         return summary
-    shardings = [describe_sharding(each) for each in trained.values()]
+    shardings = [describe_sharding(parameter) for parameter in trained.values()]
     names = list(trained)
     kinds = [
         f"{names[shardings.index(kind)]} and {shardings.count(kind) - 1} more: {kind}"
@@ -69,22 +73,22 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     if ranks == 1:
         return Parallelism(0, 1)
     descriptions = all_gather_values(describe(model))
-    if other := next((i for i, each in enumerate(descriptions) if each != descriptions[0]), 0):
+    if other := next((i for i, description in enumerate(descriptions) if description != descriptions[0]), 0):
         raise UsageError(
             f"rank 0 has {descriptions[0]}, but rank {other} has {descriptions[other]}; prepare() requires "
             "the same model on all ranks. Wrap pipeline stages in ProcGuard's DistributedDataParallel"
         )
     if wrappers := ddp_modules(model):
-        _require_all_ranks("torch's DDP", min(each.process_group.size() for each in wrappers), ranks)
+        _require_all_ranks("torch's DDP", min(wrapper.process_group.size() for wrapper in wrappers), ranks)
         averaged = [
             parameter
-            for each in wrappers
-            for name, parameter in each.module.named_parameters()
-            if name not in each.parameters_to_ignore
+            for wrapper in wrappers
+            for name, parameter in wrapper.module.named_parameters()
+            if name not in wrapper.parameters_to_ignore
         ]
         _require_managed("torch's DDP", model, averaged)
         return Parallelism(rank, ranks)
-    meshes = [each.device_mesh for each in model.parameters() if is_dtensor(each)]
+    meshes = [parameter.device_mesh for parameter in model.parameters() if is_dtensor(parameter)]
     if not meshes:
         return Parallelism(rank, ranks, dist.group.WORLD)
     _require_all_ranks("the model's device mesh", max(mesh.size() for mesh in meshes), ranks)
@@ -93,7 +97,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
         return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
-        sharded = [parameter for each in groups for parameter in internals.fsdp_parameters(each)]
+        sharded = [parameter for group in groups for parameter in internals.fsdp_parameters(group)]
         _require_managed("fully_shard", model, sharded)
     return Parallelism(members.index(rank), len(members))
 
@@ -105,23 +109,28 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     gradient norms across ranks. Returns None if that is inconclusive: the step failed, or no parameter has a
     finite, nonzero norm on every rank.
     """
-    if ddp_modules(model) or any(is_dtensor(each) for each in model.parameters()) or fsdp_modules(model):
+    if (
+        ddp_modules(model)
+        or any(is_dtensor(parameter) for parameter in model.parameters())
+        or fsdp_modules(model)
+    ):
         return True
     if not dist.is_initialized():
         return False
     if dist.get_world_size() != ranks:
         return True  # no process group to compare norms over, so assume that gradients are averaged
     norms = [
-        0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
+        0.0 if parameter.grad is None else float(local(parameter.grad).float().norm())
+        for parameter in model.parameters()
     ]
     gathered = all_gather_values((describe(model), step_failed, norms))
     descriptions, failures, all_norms = zip(*gathered, strict=True)
     if len(set(descriptions)) > 1:
         return True
-    comparable = [each for each in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in each)]
+    comparable = [norms for norms in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in norms)]
     if any(failures) or not comparable:
         return None
-    return any(len(set(each)) < ranks for each in comparable)
+    return any(len(set(norms)) < ranks for norms in comparable)
 
 
 def _require_all_ranks(what: str, size: int, ranks: int) -> None:

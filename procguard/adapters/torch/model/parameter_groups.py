@@ -20,7 +20,9 @@ def parameters_of(*optimizers: Any) -> list[torch.Tensor]:
 
 def local_tensors(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Replace each DTensor with its local shard. Plain tensors cost no Python call."""
-    return [each if type(each) in (torch.Tensor, torch.nn.Parameter) else local(each) for each in tensors]
+    return [
+        tensor if type(tensor) in (torch.Tensor, torch.nn.Parameter) else local(tensor) for tensor in tensors
+    ]
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
@@ -35,7 +37,7 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
         given = param_group["params"]
         if not isinstance(given, set):  # leave a set as it is, so that PyTorch still rejects it
             param_group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
-        identities = {id(each[1] if isinstance(each, tuple) else each) for each in given}
+        identities = {id(entry[1] if isinstance(entry, tuple) else entry) for entry in given}
         if identities in restored:
             restored.remove(identities)
         else:

@@ -16,7 +16,7 @@ from procguard.arrays.dtensors import is_dtensor
 
 
 def is_sharded(model: nn.Module) -> bool:
-    return bool(fsdp_modules(model)) or any(is_dtensor(each) for each in model.parameters())
+    return bool(fsdp_modules(model)) or any(is_dtensor(parameter) for parameter in model.parameters())
 
 
 def gather(state: Any) -> Any:
@@ -25,7 +25,7 @@ def gather(state: Any) -> Any:
         whole = state.detach().full_tensor()
         return whole.cpu() if dist.get_rank() == 0 else None
     if type(state) is list:
-        return [gather(each) for each in state]
+        return [gather(item) for item in state]
     if isinstance(state, dict):
         gathered = {key: gather(value) for key, value in state.items()}
         if any(gathered[key] is not value for key, value in state.items()):
@@ -38,8 +38,8 @@ def gather(state: Any) -> Any:
 def saving_whole(models: Sequence[nn.Module], optimizers: Sequence[Any]) -> Iterator[None]:
     """Apply ``gather`` to the result of every ``state_dict()`` call in this context."""
     with ExitStack() as hooks:
-        for each in (*models, *optimizers):
-            hook = each.register_state_dict_post_hook(lambda _, state, *rest: state.update(gather(state)))
+        for owner in (*models, *optimizers):
+            hook = owner.register_state_dict_post_hook(lambda _, state, *rest: state.update(gather(state)))
             hooks.enter_context(hook)
         yield
 

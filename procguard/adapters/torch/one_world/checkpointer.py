@@ -117,7 +117,7 @@ class Checkpointer:
             for name, value in (state or {}).items()
             if value is not None and id(value) not in map(id, loaders)
         }
-        optimizers = [wrappers.inner_optimizer(each) for each in _as_list(optimizer)]
+        optimizers = [wrappers.inner_optimizer(given) for given in _as_list(optimizer)]
         is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
         _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
         root = nn.Module() if model is None else unwrapped(model)
@@ -170,9 +170,9 @@ class Checkpointer:
         """
         loop = self._require_loop("epochs()")
         start, stop = (0, start) if stop is None else (start, stop)
-        for each in (start, stop):
-            if not hasattr(each, "__index__"):
-                raise UsageError(f"epochs() got {each!r}; pass integers, as for range()")
+        for bound in (start, stop):
+            if not hasattr(bound, "__index__"):
+                raise UsageError(f"epochs() got {bound!r}; pass integers, as for range()")
         return loop.epochs(operator.index(start), operator.index(stop))
 
     @property
@@ -271,16 +271,16 @@ def _keeping_training_mode(model: nn.Module) -> Iterator[None]:
 def _settings_of(model: ModelState, objects: dict[str, Any], loaders: list[Any]) -> ScriptSettings:
     settings = ScriptSettings()
     settings.add_training(model.model, model.optimizer)
-    for name, each in objects.items():
-        if isinstance(each, torch.optim.Optimizer):
-            settings.add_optimizer(repr(name), each)
-        elif not is_plain(each) and hasattr(scheduler := wrappers.inner_scheduler(each), "optimizer"):
+    for name, value in objects.items():
+        if isinstance(value, torch.optim.Optimizer):
+            settings.add_optimizer(repr(name), value)
+        elif not is_plain(value) and hasattr(scheduler := wrappers.inner_scheduler(value), "optimizer"):
             settings.add_scheduler(repr(name), scheduler)
-        elif isinstance(each, DataLoader):
-            settings.add(repr(name), partial(_loader_settings, repr(name), each))
-    for index, each in enumerate(loaders):
-        if isinstance(each, DataLoader):
-            settings.add(f"loader {index}", _loader_settings(f"loader {index}", each).copy)
+        elif isinstance(value, DataLoader):
+            settings.add(repr(name), partial(_loader_settings, repr(name), value))
+    for index, given_loader in enumerate(loaders):
+        if isinstance(given_loader, DataLoader):
+            settings.add(f"loader {index}", _loader_settings(f"loader {index}", given_loader).copy)
     return settings
 
 
@@ -292,29 +292,29 @@ def _loader_settings(name: str, loader: DataLoader[Any]) -> dict[str, Any]:
 
 
 def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settings: TrainerSettings) -> None:
-    are_optimizers = all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    are_optimizers = all(isinstance(optimizer, torch.optim.Optimizer) for optimizer in optimizers)
     has_only_state = model is None and objects and not optimizers
     if not (has_only_state or (isinstance(model, nn.Module) and are_optimizers)):
-        kinds = ", ".join(type(each).__name__ for each in optimizers) or "nothing"
+        kinds = ", ".join(type(optimizer).__name__ for optimizer in optimizers) or "nothing"
         raise UsageError(
             f"Checkpointer expects a module, such as an nn.ModuleList of several models, and "
             f"one or more optimizers, got {type(model).__name__} and "
             f"{kinds}; call Checkpointer(directory, model, optimizer), or pass other objects as state={{...}}"
         )
-    owned = [set(map(id, parameters_of(each))) for each in optimizers]
+    owned = [set(map(id, parameters_of(optimizer))) for optimizer in optimizers]
     if len(set().union(*owned)) < sum(map(len, owned)):
         raise UsageError("two of the optimizers share a parameter; pass one of them in the state dictionary")
-    if any(isinstance(each, Optimizer) for each in optimizers):
+    if any(isinstance(optimizer, Optimizer) for optimizer in optimizers):
         raise UsageError("the optimizer belongs to a Manager; pass checkpoint_dir to prepare() instead")
     if (settings.group_world_size or 1) > 1 and not dist.is_initialized():
         raise UsageError(
             f"WORLD_SIZE is {settings.group_world_size}, but torch.distributed is not initialized; call "
             "init_process_group() before you create the Checkpointer"
         )
-    for name, each in objects.items():
-        if not (isinstance(name, str) and (has_state_dict(each) or is_plain(each))):
+    for name, value in objects.items():
+        if not (isinstance(name, str) and (has_state_dict(value) or is_plain(value))):
             raise UsageError(
-                f"state[{name!r}] is a {type(each).__name__}; use a string as the key, and an object with "
+                f"state[{name!r}] is a {type(value).__name__}; use a string as the key, and an object with "
                 "state_dict() and load_state_dict() or a random number generator. Keep other values in a "
                 "dictionary or a namespace, and pass that, or pass vars() of the object"
             )

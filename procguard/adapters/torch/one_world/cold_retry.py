@@ -20,7 +20,9 @@ def exit_if_warm_start_differs(
 ) -> None:
     """Call on all ranks at the end of the repeated step. The launcher then retries the attempt cold."""
     # The report excuses a difference that the fault may have caused. So may the warm start.
-    step_differs |= any(name in each.uncertain for each in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS))
+    step_differs |= any(
+        name in comparison.uncertain for comparison in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS)
+    )
     pending = getattr(sys.modules.get(TRIAL_MODULE), "pending", None)
     trial = pending.pop() if pending else None
     own = ""

@@ -200,15 +200,15 @@ class _Loop:
         wrap(self._patches, self._epochs.val_loop, "setup_data", self._setup_validation_data)
         excluded = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
         # LightningCLI's callback holds its parser, which has no training state.
-        members = [member for each in trainer.callbacks for member in vars(each).values()]
-        excluded += [each for each in members if isinstance(each, ArgumentParser)]
+        members = [member for callback in trainer.callbacks for member in vars(callback).values()]
+        excluded += [member for member in members if isinstance(member, ArgumentParser)]
         directories = ModelDirectories(trainer, self._training.catalog.directory, self._patches)
         objects = ScriptObjects(
             self._roots,
             excluded=excluded,
             data=("datamodule",),
             after_load=directories.after_load,
-            always=[(each, "dirpath") for each in trainer.checkpoint_callbacks],
+            always=[(callback, "dirpath") for callback in trainer.checkpoint_callbacks],
         )
         self._session = TrainerSession(
             self._training,
@@ -242,7 +242,9 @@ class _Loop:
 
     def _roots(self) -> dict[str, Any]:
         trainer = self._trainer
-        callbacks = [each for each in trainer.callbacks if each is not trainer.progress_bar_callback]
+        callbacks = [
+            callback for callback in trainer.callbacks if callback is not trainer.progress_bar_callback
+        ]
         configs = enumerate(trainer.lr_scheduler_configs)
         return {
             "trainer.optimizers": trainer.optimizers,
@@ -276,7 +278,9 @@ class _Loop:
             "ranks": trainer.world_size,
             "sums": encoded(sums),
             "log_calls": log_calls,
-            "gradients": [each.grad for each in trainer.strategy.model.parameters()] if is_manual else [],
+            "gradients": [parameter.grad for parameter in trainer.strategy.model.parameters()]
+            if is_manual
+            else [],
         }
 
     def load(self, saved: LoopRecord) -> list[str]:
@@ -285,7 +289,10 @@ class _Loop:
         self._fit.load_state_dict(saved["progress"])
         loops = [self._fit, self._epochs]
         # Lightning's own restart would guess which hooks had run. A snapshot is always between two batches.
-        for loop in [*loops, *(each for each in vars(self._epochs).values() if hasattr(each, "restarting"))]:
+        for loop in [
+            *loops,
+            *(member for member in vars(self._epochs).values() if hasattr(member, "restarting")),
+        ]:
             loop._restarting = False
             if hasattr(loop, "on_iteration_done"):  # since Lightning 2.5, which has further flags
                 loop.on_iteration_done()

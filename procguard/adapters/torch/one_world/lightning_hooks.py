@@ -59,7 +59,7 @@ class CheckpointHooks:
         self._is_first_call = False
         checkpoint = self._checkpoint()
         originals = dict(_objects_in(checkpoint))  # keeps them alive, so that their IDs stay unique
-        paths = {id(each): path for path, each in originals.items()}
+        paths = {id(original): path for path, original in originals.items()}
         for name, owner in hooks:
             try:
                 self._call(owner, SAVE, checkpoint)
@@ -67,7 +67,7 @@ class CheckpointHooks:
                 _log.warning("%s.%s raised %r, so snapshots lack its state", name, SAVE, error)
                 self._failed.append(name)
         saved = encoded(
-            _mapped(checkpoint, lambda each: {SAME_KEY: paths[id(each)]} if id(each) in paths else each)
+            _mapped(checkpoint, lambda value: {SAME_KEY: paths[id(value)]} if id(value) in paths else value)
         )
         attributes.restore()
         if tensors.has_changed():
@@ -86,9 +86,13 @@ class CheckpointHooks:
         )
 
     def _back_up(self, *, is_rare: bool) -> TensorBackup:
-        states = [state for each in self._trainer.optimizers for state in getattr(each, "state", {}).values()]
+        states = [
+            state
+            for optimizer in self._trainer.optimizers
+            for state in getattr(optimizer, "state", {}).values()
+        ]
         leaves = [*local_tensors(self._trainer.strategy.model).values(), *internals.tree_leaves(states)]
-        return TensorBackup([each for each in leaves if isinstance(each, torch.Tensor)], is_rare=is_rare)
+        return TensorBackup([leaf for leaf in leaves if isinstance(leaf, torch.Tensor)], is_rare=is_rare)
 
     def layout(self) -> HooksRecord:
         """The hooks may have side effects, so they run here only if their tensors may be sharded."""
@@ -105,7 +109,9 @@ class CheckpointHooks:
         live = self._checkpoint()
         originals = dict(_objects_in(live))
         saved = decoded(record["checkpoint"], live, lost, f"{SAVE}()")
-        checkpoint = _mapped(saved, lambda each: originals.get(each[SAME_KEY]) if _is_path(each) else each)
+        checkpoint = _mapped(
+            saved, lambda value: originals.get(value[SAME_KEY]) if _is_path(value) else value
+        )
         module = self._trainer.lightning_module
         owners = dict(self._owners())
         attributes = AttributeBackup([module, *owners.values()])
@@ -130,7 +136,7 @@ class CheckpointHooks:
         if _has_both_hooks(plugin, package.plugins.Precision):
             yield type(plugin).__name__, plugin
         yield from named_by_class(
-            [each for each in trainer.callbacks if _has_both_hooks(each, package.Callback)]
+            [callback for callback in trainer.callbacks if _has_both_hooks(callback, package.Callback)]
         ).items()
         if _has_both_hooks(module, package.LightningModule):
             yield type(module).__name__, module
@@ -145,22 +151,24 @@ class CheckpointHooks:
         module = trainer.lightning_module
         loops = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
         is_whole = engine_state(trainer.strategy.model, []) is None
-        optimizers = [each for each in trainer.optimizers if is_whole and not is_sharded(each)]
+        optimizers = [optimizer for optimizer in trainer.optimizers if is_whole and not is_sharded(optimizer)]
         checkpoint = {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
             "pytorch-lightning_version": self._package.__version__,
             "state_dict": module.state_dict() if is_whole else {},
             "loops": {name: getattr(trainer, name).state_dict() | {"state_dict": {}} for name in loops},
-            "callbacks": {each.state_key: state for each in trainer.callbacks if (state := _state_of(each))},
-            "optimizer_states": [each.state_dict() for each in optimizers],
-            "lr_schedulers": [_state_of(each.scheduler) for each in trainer.lr_scheduler_configs],
+            "callbacks": {
+                callback.state_key: state for callback in trainer.callbacks if (state := _state_of(callback))
+            },
+            "optimizer_states": [optimizer.state_dict() for optimizer in optimizers],
+            "lr_schedulers": [_state_of(config.scheduler) for config in trainer.lr_scheduler_configs],
             "hyper_parameters": dict(module.hparams),
         }
-        for each in filter(None, (trainer.precision_plugin, trainer.datamodule)):
-            if state := _state_of(each):
-                checkpoint[type(each).__qualname__] = state
-        return dict(_mapped(checkpoint, lambda each: each))  # a hook may edit these containers
+        for component in filter(None, (trainer.precision_plugin, trainer.datamodule)):
+            if state := _state_of(component):
+                checkpoint[type(component).__qualname__] = state
+        return dict(_mapped(checkpoint, lambda value: value))  # a hook may edit these containers
 
 
 def _state_of(value: Any) -> Any:
@@ -185,8 +193,8 @@ def _is_path(value: Any) -> bool:
 
 def _objects_in(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if type(value) in (dict, OrderedDict, list):
-        for key, each in enumerate(value) if type(value) is list else value.items():
-            yield from _objects_in(each, f"{path}/{key}")
+        for key, item in enumerate(value) if type(value) is list else value.items():
+            yield from _objects_in(item, f"{path}/{key}")
     elif type(value) not in SCALARS:
         yield path, value
 
@@ -194,7 +202,7 @@ def _objects_in(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 def _mapped(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Copy the containers of a checkpoint, and convert its other values."""
     if type(value) is list:
-        return [_mapped(each, convert) for each in value]
+        return [_mapped(item, convert) for item in value]
     if type(value) in (dict, OrderedDict) and not _is_path(value):
-        return type(value)((key, _mapped(each, convert)) for key, each in value.items())
+        return type(value)((key, _mapped(item, convert)) for key, item in value.items())
     return convert(value)

@@ -122,7 +122,7 @@ class ResumeCheck:
             )
         if is_same_data is not None:
             (own.equal if is_same_data else own.different).append(DATA)
-        by_rank = [Comparison(**each) for each in self._ranks.gather(asdict(own))]
+        by_rank = [Comparison(**fields) for fields in self._ranks.gather(asdict(own))]
         line, differs = fingerprints.describe(resume.step, by_rank, is_seeded=was_seeded())
         exit_if_warm_start_differs(self._ranks, by_rank, step_differs=differs)
         if differs:

@@ -346,12 +346,12 @@ class _Updates:
         optimizers = (
             []
             if state.engine
-            else [each for each in state.optimizers if isinstance(each, torch.optim.Optimizer)]
+            else [optimizer for optimizer in state.optimizers if isinstance(optimizer, torch.optim.Optimizer)]
         )
         self._hooks = []
-        for each in optimizers:
+        for optimizer in optimizers:
             with suppress(AttributeError):  # a wrapper, such as ``PostLocalSGDOptimizer``, has no hooks
-                self._hooks.append(each.register_step_pre_hook(self._before_update))
+                self._hooks.append(optimizer.register_step_pre_hook(self._before_update))
         self.are_visible = 0 < len(self._hooks) == len(optimizers)
         self.is_unsaved = False
         self._trains_model = WeakKeyDictionary[Any, bool]()

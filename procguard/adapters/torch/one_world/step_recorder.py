@@ -42,8 +42,8 @@ class Sample:
 
     def __init__(self, tensors: Iterable[Any], count: int, suffix: bytes = b"") -> None:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for each in tensors:
-            if (elements := _elements(each, count)) is not None:
+        for tensor in tensors:
+            if (elements := _elements(tensor, count)) is not None:
                 by_device.setdefault(elements.device, []).append(elements)
         self._suffix = suffix
         self._copies = []
@@ -56,13 +56,13 @@ class Sample:
                 self._events.append(torch.cuda.current_stream(device).record_event())
 
     def has_arrived(self) -> bool:
-        return not self._events or all(each.query() for each in self._events)
+        return not self._events or all(event.query() for event in self._events)
 
     def read(self) -> bytes:
         for event in self._events:
             if not event.query():
                 event.synchronize()
-        return b"".join(each.numpy().tobytes() for each in self._copies) + self._suffix
+        return b"".join(copy.numpy().tobytes() for copy in self._copies) + self._suffix
 
 
 class _OpenUpdate(NamedTuple):
@@ -108,9 +108,9 @@ class StepRecorder:
             return
         (_, parameters, before), self._open = self._open, None
         with self._recording():
-            gradients = Sample([each.grad for each in parameters], PARAMETER_ELEMENTS)
+            gradients = Sample([parameter.grad for parameter in parameters], PARAMETER_ELEMENTS)
             samples = [_rates([optimizer]), before, gradients, Sample(parameters, PARAMETER_ELEMENTS)]
-            index = next((index for index, each in enumerate(self._optimizers) if each is optimizer), -1)
+            index = next((index for index, known in enumerate(self._optimizers) if known is optimizer), -1)
             self._pending.append((partial(self._add_update, index, _rng_checksum()), samples))
 
     def step_ended(self) -> None:
@@ -208,23 +208,23 @@ def _some_parameters(optimizer: Any) -> list[torch.Tensor]:
 
 
 def _rates(optimizers: Sequence[Any]) -> Sample:
-    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
+    groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
     rates = [group.get("lr") for group in islice(groups, RATES_MAX)]
-    numbers = array("f", [each for each in rates if isinstance(each, (int, float))])
-    return Sample([each for each in rates if isinstance(each, torch.Tensor)], 1, numbers.tobytes())
+    numbers = array("f", [rate for rate in rates if isinstance(rate, (int, float))])
+    return Sample([rate for rate in rates if isinstance(rate, torch.Tensor)], 1, numbers.tobytes())
 
 
 def _rng_checksum() -> int:
     """Python's generator is left out, because reading it takes as long as all of these."""
     states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
-    content = b"".join(each.numpy().tobytes() for each in states) + rng.numpy_memory()
+    content = b"".join(state.numpy().tobytes() for state in states) + rng.numpy_memory()
     return zlib.crc32(content)
 
 
 def _sample_of_batch(batch: Any) -> Sample:
     """Text counts only in a batch without tensors. Next to them, it is often a temporary path or an ID."""
     leaves = list(islice(_leaves(batch, 0), LEAVES_MAX))
-    if tensors := [each for each in leaves if isinstance(each, torch.Tensor)]:
+    if tensors := [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]:
         return Sample(tensors[:TENSORS], BATCH_ELEMENTS)
     return Sample((), 0, ascii(leaves).encode() if leaves else b"")
 
@@ -239,5 +239,5 @@ def _leaves(value: Any, depth: int) -> Iterator[Any]:
             value = getattr(value, "__dict__", {})
         if isinstance(value, Mapping):  # its order may be that of a set, which differs between processes
             value = [value[key] for key in sorted(value, key=str)]
-        for each in value[:LEAVES_MAX] if isinstance(value, (list, tuple)) else ():
-            yield from _leaves(each, depth + 1)
+        for item in value[:LEAVES_MAX] if isinstance(value, (list, tuple)) else ():
+            yield from _leaves(item, depth + 1)

@@ -69,9 +69,9 @@ class TrainerSession:
             module.reshard()  # an evaluation leaves gathered weights behind
         self._training = training
         self.schedules = schedules
-        self._is_on_gpu = any(each.is_cuda for each in model.parameters())
+        self._is_on_gpu = any(parameter.is_cuda for parameter in model.parameters())
         """Only then does a copy overlap with the next step. Otherwise, a snapshot is sealed immediately."""
-        self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
+        self._optimizers = [inner for optimizer in optimizers for inner in optimizers_in(optimizer)]
         objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded, *schedules.excluded])
         if (trial := trials.running()) is not None:
             training.parts["trial"] = trial
@@ -180,9 +180,9 @@ def with_progress(original: Callable[..., Any], *args: Any, **kwargs: Any) -> An
 def named_by_class(objects: Sequence[Any]) -> dict[str, Any]:
     """Name callbacks so that a restarted script may add or remove others."""
     named: dict[str, Any] = {}
-    for each in objects:
-        name = type(each).__name__
+    for instance in objects:
+        name = type(instance).__name__
         while name in named:
             name += "'"
-        named[name] = each
+        named[name] = instance
     return named

@@ -63,8 +63,10 @@ def _exported_state(callbacks: list[Any]) -> Registered:
     """Return what the Trainer's own checkpoint holds of callbacks that implement ``ExportableState``."""
     exportable = sys.modules["transformers.trainer_callback"].ExportableState
     registered = Registered()
-    for name, each in named_by_class([each for each in callbacks if isinstance(each, exportable)]).items():
-        registered.add(name, partial(_set_attributes, each), _ExportedAttributes(name, each).save)
+    for name, stateful in named_by_class(
+        [callback for callback in callbacks if isinstance(callback, exportable)]
+    ).items():
+        registered.add(name, partial(_set_attributes, stateful), _ExportedAttributes(name, stateful).save)
     return registered
 
 
@@ -200,12 +202,14 @@ class Loop:
         trainer.control = original(*args, **kwargs)
         self._max_steps = trainer.state.max_steps
         excluded = [getattr(trainer, name, None) for name in NOT_RESTORED]
-        excluded += [each for each in (trainer.train_dataset, trainer.eval_dataset) if isinstance(each, list)]
+        excluded += [
+            dataset for dataset in (trainer.train_dataset, trainer.eval_dataset) if isinstance(dataset, list)
+        ]
         always = [(trainer, name) for name in self.ALWAYS_RESTORED]
         always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
         if isinstance(adapters := getattr(trainer.model, "peft_config", None), dict):
             # A resume restores the base model, so a saved adapter must not name that of an edited script.
-            always += [(each, "base_model_name_or_path") for each in adapters.values()]
+            always += [(adapter, "base_model_name_or_path") for adapter in adapters.values()]
         self._session = TrainerSession(
             self._training,
             self._manager,
@@ -227,7 +231,7 @@ class Loop:
     def _roots(self) -> dict[str, Any]:
         trainer = self._trainer
         callbacks = named_by_class(trainer.callback_handler.callbacks)
-        return {name: each for name, each in callbacks.items() if name not in PROGRESS_BARS} | {
+        return {name: callback for name, callback in callbacks.items() if name not in PROGRESS_BARS} | {
             "trainer": trainer,
             "model": trainer.model,
             "scheduler": getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler),

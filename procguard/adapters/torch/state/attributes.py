@@ -119,7 +119,7 @@ class Attributes:
     ) -> None:
         self._roots = roots
         self._is_cautious = is_cautious
-        self._bare_datasets = {id(each) for each in map(roots().get, data) if _holds_samples(each)}
+        self._bare_datasets = {id(root) for root in map(roots().get, data) if _holds_samples(root)}
         """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
         self.failure = ""
         self._working = set[str | None]()
@@ -153,9 +153,9 @@ class Attributes:
         """Return the declared state and the changed members. The record shares the memory of tensors."""
         self.find_changes()
         self.failure = ""
-        watches = [each for each in self._watches.values() if each.changed or each.declares]
-        modes = {each.node.path: mode for each in watches if (mode := each.only_mode())}
-        others = [each for each in watches if each.node.path not in modes]
+        watches = [watch for watch in self._watches.values() if watch.changed or watch.declares]
+        modes = {watch.node.path: mode for watch in watches if (mode := watch.only_mode())}
+        others = [watch for watch in watches if watch.node.path not in modes]
         record = self._record(
             lambda node, value, has_changed: has_changed, others, copies=False, declared=True
         )
@@ -177,7 +177,7 @@ class Attributes:
         members = {}
         for path, saved in record["members"].items():
             watch = self._watches.get(path, _Watch(Node(path, object, is_data=True, with_tensors=False)))
-            if kept := {key: each for key, each in saved.items() if _differs(watch, key, each)}:
+            if kept := {key: value for key, value in saved.items() if _differs(watch, key, value)}:
                 members[path] = kept
         return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
 
@@ -359,7 +359,7 @@ class Attributes:
     def unexamined(self, record: AttributesRecord) -> list[str]:
         """Return the attributes whose changes cannot be seen, unless their owner declares its state."""
         declaring = tuple(f"{path}." for path in record["declared"])
-        return [each for each in self._unexamined if not each.startswith(declaring)]
+        return [path for path in self._unexamined if not path.startswith(declaring)]
 
     def _declares_other(self, owner: Any, saved: Any) -> bool:
         return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
@@ -370,8 +370,8 @@ class Attributes:
         for path, members in record["members"].items():
             owner = self._owner_at(path)
             reported = len(decoder.lost)
-            aliases += [(path, key, each) for key, each in members.items() if tag_of(each) == "alias"]
-            saved = {key: each for key, each in members.items() if tag_of(each) != "alias"}
+            aliases += [(path, key, member) for key, member in members.items() if tag_of(member) == "alias"]
+            saved = {key: member for key, member in members.items() if tag_of(member) != "alias"}
             if path == ROOTS or isinstance(owner, objects.CONTAINERS):
                 _load_items(decoder, path, owner, saved)
             elif owner is None:
@@ -400,9 +400,9 @@ class Attributes:
 def _follow(value: Any, path: str) -> Any:
     if not path:
         return value
-    for key, each in _items_of(value).items():
+    for key, item in _items_of(value).items():
         is_on_path = path == str(key) or path.startswith(f"{key}.")
-        if is_on_path and (found := _follow(each, path[len(str(key)) + 1 :])) is not None:
+        if is_on_path and (found := _follow(item, path[len(str(key)) + 1 :])) is not None:
             return found
     return None
 
@@ -427,7 +427,7 @@ def _load_declared(decoder: ObjectDecoder, path: str, owner: Any, saved: Any) ->
     for key, value in objects.members_of(owner).items():
         if value is not before.get(key):  # the object has restored it, whatever discovery could not
             prefix = f"{join(path, key)}."
-            decoder.lost = [each for each in decoder.lost if not f"{each}.".startswith(prefix)]
+            decoder.lost = [lost_path for lost_path in decoder.lost if not f"{lost_path}.".startswith(prefix)]
 
 
 def _numbers_of(owner: Any, keys: Collection[str]) -> dict[str, Any]:
@@ -458,12 +458,12 @@ def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[s
     """The roots are computed, so only their contents can be restored."""
     live = _items_of(container)
     keys = {str(key): key for key in live}
-    for name, each in saved.items():
+    for name, encoded in saved.items():
         key = keys.get(name, name)
         try:
-            if tag_of(each) == "removed" and key not in live:
+            if tag_of(encoded) == "removed" and key not in live:
                 continue
-            value = decoder.attribute(join(path, name), each, live.get(key), in_place=True)
+            value = decoder.attribute(join(path, name), encoded, live.get(key), in_place=True)
             if value is not live.get(key):
                 if path == ROOTS:
                     raise LookupError(name)
@@ -496,9 +496,9 @@ def _is_too_large(found: Any) -> bool:
 def _content(encoded: Any) -> Any:
     """Return something that compares equal for encoded values with equal contents."""
     if isinstance(encoded, dict):
-        return {key: _content(each) for key, each in encoded.items()}
+        return {key: _content(item) for key, item in encoded.items()}
     if isinstance(encoded, (list, tuple)):
-        return [_content(each) for each in encoded]
+        return [_content(item) for item in encoded]
     if isinstance(encoded, torch.Tensor):
         return tensor_signature(encoded)
     return encoded.tobytes() if hasattr(encoded, "tobytes") else repr(encoded)

@@ -32,7 +32,7 @@ class BufferShapes:
         """Give these buffers the form that their placeholders have in ``saved``."""
         # Below a wrapper, several modules have the same saved name. The innermost one comes last.
         modules = {
-            self._saved_name(f"{path}.".lstrip(".")): each for path, each in self._model.named_modules()
+            self._saved_name(f"{path}.".lstrip(".")): module for path, module in self._model.named_modules()
         }
         for name in names:
             key = name.rpartition(".")[2]
@@ -45,7 +45,8 @@ class BufferShapes:
                     setattr(module, key, None)
             elif live is None or list(live.shape) != node.shape:
                 device = next(
-                    (each.device for each in (live, *self._model.parameters()) if each is not None), None
+                    (tensor.device for tensor in (live, *self._model.parameters()) if tensor is not None),
+                    None,
                 )
                 module.register_buffer(
                     key, torch.empty(node.shape, dtype=getattr(torch, node.dtype), device=device)
@@ -53,4 +54,4 @@ class BufferShapes:
 
 
 def _shapes(buffers: Mapping[str, torch.Tensor]) -> dict[str, tuple[int, ...]]:
-    return {name: tuple(each.shape) for name, each in buffers.items() if not is_lazy(each)}
+    return {name: tuple(buffer.shape) for name, buffer in buffers.items() if not is_lazy(buffer)}

@@ -43,20 +43,20 @@ class DdpState:
 
     def __init__(self, model: nn.Module, parameters_of: ParametersOf = nn.Module.parameters) -> None:
         self._parameters_of = parameters_of
-        self._wrappers = [_Wrapper(each) for each in ddp_modules(model)]
+        self._wrappers = [_Wrapper(module) for module in ddp_modules(model)]
 
     def hook_states(self) -> dict[str, Any]:
         """Return the states of the communication hooks, which ``Attributes`` saves."""
-        states = [state for each in self._wrappers for state in internals.hook_states(each.ddp)]
-        return {f"the state of DDP hook {index}": each for index, each in enumerate(states)}
+        states = [state for wrapper in self._wrappers for state in internals.hook_states(wrapper.ddp)]
+        return {f"the state of DDP hook {index}": state for index, state in enumerate(states)}
 
     def step_ended(self) -> None:
         """Sort the buckets now, as the next forward pass would. This is a collective."""
-        for each in self._wrappers:
-            each.step_ended()
+        for wrapper in self._wrappers:
+            wrapper.step_ended()
 
     def save(self) -> DdpRecord:
-        return DdpRecord(wrappers=[each.save(self._parameters_of) for each in self._wrappers])
+        return DdpRecord(wrappers=[wrapper.save(self._parameters_of) for wrapper in self._wrappers])
 
     def load(self, record: DdpRecord) -> list[str]:
         """This is a collective. It runs the hooks of a backward pass, so load everything else afterward."""
@@ -73,8 +73,8 @@ class _Wrapper:
         self._hooks: list[Any] = []
         self._has_loaded = False
         if self._depends_on_order and ddp.static_graph and not internals.has_trained(ddp):
-            trained = [each for each in ddp.parameters() if each.requires_grad]
-            self._hooks = [each.register_post_accumulate_grad_hook(self._count) for each in trained]
+            trained = [parameter for parameter in ddp.parameters() if parameter.requires_grad]
+            self._hooks = [parameter.register_post_accumulate_grad_hook(self._count) for parameter in trained]
             self._hooks.append(ddp.register_forward_pre_hook(self._before_forward))
 
     @property
@@ -103,10 +103,12 @@ class _Wrapper:
     def save(self, parameters_of: ParametersOf) -> WrapperRecord:
         # Pruning changes the order of a module's parameters, so their indices cannot be kept.
         parameters = list(parameters_of(self.ddp)) if self._order or self._arrivals else []
-        indices = {id(each): str(index) for index, each in enumerate(parameters)}
+        indices = {id(parameter): str(index) for index, parameter in enumerate(parameters)}
         return WrapperRecord(
-            order=" ".join(indices[id(each)] for each in self._order if id(each) in indices),
-            arrivals=" ".join(str(self._arrivals[id(each)]) for each in parameters if self._arrivals),
+            order=" ".join(indices[id(parameter)] for parameter in self._order if id(parameter) in indices),
+            arrivals=" ".join(
+                str(self._arrivals[id(parameter)]) for parameter in parameters if self._arrivals
+            ),
             broadcasts_buffers=bool(self.ddp.require_forward_param_sync),
         )
 
@@ -114,7 +116,7 @@ class _Wrapper:
         ddp = self.ddp
         parameters = list(self.ddp.parameters())
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
-        counts = [int(each) for each in saved["arrivals"].split()]
+        counts = [int(index) for index in saved["arrivals"].split()]
         indices = [int(index) for index in saved["order"].split()]
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
@@ -139,4 +141,4 @@ class _Wrapper:
         return [index for index in indices.tolist() if index >= 0]
 
     def _repeated(self, parameters: list[nn.Parameter]) -> list[nn.Parameter]:
-        return [each for each in parameters for _ in range(self._arrivals[id(each)])]
+        return [parameter for parameter in parameters for _ in range(self._arrivals[id(parameter)])]

@@ -54,7 +54,7 @@ class Registered:
             self._declarations[key].load(self._unclaimed.pop(key))
 
     def save(self) -> RegisteredRecord:
-        own = {key: each.save() for key, each in self._declarations.items()}
+        own = {key: declaration.save() for key, declaration in self._declarations.items()}
         return RegisteredRecord(by_key=self._unclaimed | own)
 
     def load(self, record: RegisteredRecord) -> list[str]:

@@ -30,25 +30,25 @@ def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
 
     The data is reduced to the weighted row sums of ``procguard.arrays.sums``, which no pattern can cancel.
     """
-    data = [local(each).detach() for each in tensors]
-    on_device = [each for each in data if not each.is_cpu]
+    data = [local(tensor).detach() for tensor in tensors]
+    on_device = [tensor for tensor in data if not tensor.is_cpu]
     of_devices = iter(_device_sums(on_device) if on_device else ())
-    return [_hash(each, _host_sums(each) if each.is_cpu else next(of_devices)) for each in data]
+    return [_hash(tensor, _host_sums(tensor) if tensor.is_cpu else next(of_devices)) for tensor in data]
 
 
 def joint_digest(tensors: Sequence[torch.Tensor]) -> bytes:
     """Return one digest of many plain tensors. It is faster than ``digests``, but depends on the devices."""
-    forms = "".join([_form_text(each.dtype, each.shape) for each in tensors])
+    forms = "".join([_form_text(tensor.dtype, tensor.shape) for tensor in tensors])
     total = blake2b(forms.encode(), digest_size=DIGEST_BYTES)
     if (xxhash := _xxhash()) is not None:
         of_host = xxhash.xxh3_128()
-        for each in tensors:
-            if each.is_cpu and each.nbytes:
-                _add_host_tensor(of_host, each)
+        for tensor in tensors:
+            if tensor.is_cpu and tensor.nbytes:
+                _add_host_tensor(of_host, tensor)
         total.update(of_host.digest())
-        tensors = [each for each in tensors if not each.is_cpu]
-    total.update(b"".join(digests([each for each in tensors if each.nbytes >= JOINED_BYTES_MAX])))
-    for batch in _batches([each for each in tensors if each.nbytes < JOINED_BYTES_MAX]):
+        tensors = [tensor for tensor in tensors if not tensor.is_cpu]
+    total.update(b"".join(digests([tensor for tensor in tensors if tensor.nbytes >= JOINED_BYTES_MAX])))
+    for batch in _batches([tensor for tensor in tensors if tensor.nbytes < JOINED_BYTES_MAX]):
         with torch.no_grad():
             total.update(digests([internals.flatten_all(batch)])[0])
     return total.digest()
@@ -86,9 +86,9 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Group the tensors by device and dtype, into batches of about ``JOINED_BYTES_MAX``."""
     batches: dict[object, list[torch.Tensor]] = {}
     sizes = Counter[object]()
-    for each in tensors:
-        batches.setdefault(kind := (each.device, each.dtype), []).append(each)
-        sizes[kind] += each.nbytes
+    for tensor in tensors:
+        batches.setdefault(kind := (tensor.device, tensor.dtype), []).append(tensor)
+        sizes[kind] += tensor.nbytes
         if sizes[kind] >= JOINED_BYTES_MAX:
             del sizes[kind]
             yield batches.pop(kind)
@@ -101,7 +101,7 @@ def digest_on(device: torch.device, tensor: torch.Tensor) -> bytes:
     A GPU reads pinned memory several times faster than a CPU core computes these sums.
     """
     pieces = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).split(UPLOADED_BYTES)
-    return _hash(tensor, b"".join(_device_sums([each.to(device, non_blocking=True)])[0] for each in pieces))
+    return _hash(tensor, b"".join(_device_sums([piece.to(device, non_blocking=True)])[0] for piece in pieces))
 
 
 def _host_sums(tensor: torch.Tensor) -> bytes:

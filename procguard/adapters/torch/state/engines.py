@@ -50,8 +50,8 @@ def engine_state(model: Any, optimizers: list[Any]) -> DeepSpeedState | Fsdp1Sta
 def local_tensors(module: nn.Module) -> dict[str, torch.Tensor]:
     """Return the memory that this rank holds of a module: whole tensors, ZeRO partitions or flat shards."""
     found = {}
-    for name, each in module.named_modules():
-        if _is_fsdp1(each) and (shard := internals.fsdp1_shard(each)) is not None:
+    for name, submodule in module.named_modules():
+        if _is_fsdp1(submodule) and (shard := internals.fsdp1_shard(submodule)) is not None:
             found[f"{name}.shard"] = shard.detach()
     return found | _local_memory((*module.named_parameters(), *module.named_buffers()))
 
@@ -117,13 +117,13 @@ class Fsdp1State:
 
     def __init__(self, model: nn.Module, optimizers: list[Any]) -> None:
         self._model = model
-        self._optimizers = [inner for each in optimizers for inner in optimizers_in(each)]
+        self._optimizers = [inner for optimizer in optimizers for inner in optimizers_in(optimizer)]
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "kind": "FSDP1",
             "module": local_tensors(self._model),
-            "optimizers": [each.state_dict() for each in self._optimizers],
+            "optimizers": [optimizer.state_dict() for optimizer in self._optimizers],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -215,11 +215,11 @@ class DeepSpeedState:
 
 def _master_weights(optimizer_state: dict[str, Any]) -> dict[str, torch.Tensor]:
     return {
-        f"{key}[{index}]": each
+        f"{key}[{index}]": group
         for key, groups in optimizer_state.items()
         if isinstance(groups, list)
-        for index, each in enumerate(groups)
-        if isinstance(each, torch.Tensor)
+        for index, group in enumerate(groups)
+        if isinstance(group, torch.Tensor)
     }
 
 
@@ -229,7 +229,7 @@ def _reject_untested_features(engine: Any) -> None:
         "pipeline parallelism": engine.pipeline_parallelism,
         "mixture-of-experts layers": engine.has_moe_layers,
         "tensor parallelism": engine.mp_world_size > 1,
-        "offloading to NVMe": any(each is not None and each.device == "nvme" for each in offloads),
+        "offloading to NVMe": any(offload is not None and offload.device == "nvme" for offload in offloads),
         "elastic_checkpoint": engine.zero_elastic_checkpoint(),
     }
     for name in (name for name, is_used in features.items() if is_used):
@@ -246,7 +246,7 @@ def _require_kind(state: dict[str, Any], kind: str) -> None:
 
 def _is_data(value: Any) -> bool:
     if isinstance(value, dict):
-        return all(type(key) in (str, int) and _is_data(each) for key, each in value.items())
+        return all(type(key) in (str, int) and _is_data(item) for key, item in value.items())
     if isinstance(value, (list, tuple)):
         return all(map(_is_data, value))
     is_scalar = value is None or isinstance(value, (int, float, str, torch.Tensor))

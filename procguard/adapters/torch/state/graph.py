@@ -95,13 +95,13 @@ class ObjectGraph:
         self._saved = set(map(id, saved))
         self._pending = deque[Node]()
         counts = Counter[str]()
-        for each in excluded:
-            if type(each) not in SCALARS and not any(each is root for root in roots.values()):
-                counts[name := type(each).__name__] += 1
-                self._name(f"<{name} {counts[name]}>", each)
+        for instance in excluded:
+            if type(instance) not in SCALARS and not any(instance is root for root in roots.values()):
+                counts[name := type(instance).__name__] += 1
+                self._name(f"<{name} {counts[name]}>", instance)
         for path, root in roots.items():
-            for own_path, each in self._objects_in(path, root, ITEMS_MAX):
-                self._watch(own_path, each, is_data=path in data, library_depth=0)
+            for own_path, instance in self._objects_in(path, root, ITEMS_MAX):
+                self._watch(own_path, instance, is_data=path in data, library_depth=0)
         while self._pending:
             node = self._pending.popleft()
             try:
@@ -154,18 +154,18 @@ class ObjectGraph:
         follows_libraries = self._follows_libraries or node.is_data
         for key, member in objects.members_of(owner).items():
             limit = DATA_ITEMS_MAX if node.is_data else ITEMS_MAX
-            for path, each in self._objects_in(join(node.path, key), member, limit):
-                is_own = isinstance(each, nn.Module) or objects.library_of(type(each)) is None
+            for path, child in self._objects_in(join(node.path, key), member, limit):
+                is_own = isinstance(child, nn.Module) or objects.library_of(type(child)) is None
                 depth = 0 if is_own else node.library_depth + 1
-                is_part = objects.is_part_of(each, owner, follows_libraries=follows_libraries)
+                is_part = objects.is_part_of(child, owner, follows_libraries=follows_libraries)
                 if is_part and depth <= LIBRARY_DEPTH_MAX and len(self.nodes) < OBJECTS_MAX:
-                    self._watch(path, each, is_data=node.is_data, library_depth=depth)
+                    self._watch(path, child, is_data=node.is_data, library_depth=depth)
                     continue
-                self._name(path, each)
+                self._name(path, child)
                 # A script can also attach an iterator to a model that a library has defined.
-                is_attached = hasattr(type(each), "__next__") and isinstance(owner, nn.Module)
-                if (is_attached or is_defined_by_script(owner, key)) and _may_hide_state(each):
-                    self.unexamined.append(f"{path} ({type(each).__name__})")
+                is_attached = hasattr(type(child), "__next__") and isinstance(owner, nn.Module)
+                if (is_attached or is_defined_by_script(owner, key)) and _may_hide_state(child):
+                    self.unexamined.append(f"{path} ({type(child).__name__})")
 
     def _objects_in(self, path: str, value: Any, limit: int, nesting: int = 0) -> Iterator[tuple[str, Any]]:
         """Yield ``value`` or its items, if they are objects that have no name yet."""
@@ -175,10 +175,10 @@ class ObjectGraph:
             yield path, value
         elif isinstance(value, (dict, list, tuple, deque)) and len(value) <= limit and nesting < NESTING_MAX:
             items = list(value.items() if isinstance(value, dict) else enumerate(value))
-            for index, (key, each) in enumerate(items):
+            for index, (key, item) in enumerate(items):
                 # Other keys may be or print an address, which differs in the next process.
                 name = key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index
-                yield from self._objects_in(f"{path}.{name}", each, limit, nesting + 1)
+                yield from self._objects_in(f"{path}.{name}", item, limit, nesting + 1)
 
 
 def join(path: str, key: str) -> str:

@@ -113,7 +113,7 @@ class JobState:
         elif model is not None:
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
-        modules = [name for name, each in self.objects.items() if isinstance(each, nn.Module)]
+        modules = [name for name, value in self.objects.items() if isinstance(value, nn.Module)]
         self.model.loaded_in_place = {("state", name) for name in (ENGINE_KEY, *modules)}
         self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
@@ -141,17 +141,17 @@ class JobState:
         """``named`` has the optimizers that train only the model. An engine saves its own master weights."""
         given = [] if self.engine else [self._module, *self.optimizers, *self.objects.values()]
         return LooseParameters(
-            [each for each in given if isinstance(each, nn.Module)],
-            [each for each in given if isinstance(each, Optimizer) and each not in named],
+            [value for value in given if isinstance(value, nn.Module)],
+            [value for value in given if isinstance(value, Optimizer) and value not in named],
         )
 
     def _discover(self, objects: ScriptObjects) -> Attributes:
         """Watch the script's objects, and whatever the saved modules and optimizers omit from their state."""
-        modules = {name: each for name, each in self.objects.items() if isinstance(each, nn.Module)}
+        modules = {name: value for name, value in self.objects.items() if isinstance(value, nn.Module)}
         optimizers = self._watched_optimizers()
-        roots = {f"state[{name!r}]": unwrapped(each) for name, each in modules.items()}
+        roots = {f"state[{name!r}]": unwrapped(module) for name, module in modules.items()}
         roots |= optimizers
-        saved = {each for one in (self._module, *modules.values()) for each in one.modules()}
+        saved = {module for one in (self._module, *modules.values()) for module in one.modules()}
         saved.difference_update(self.model.modules_with_unsaved_buffers())
         return Attributes(
             lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
@@ -164,12 +164,12 @@ class JobState:
 
     def _watched_optimizers(self) -> dict[str, Any]:
         """A script can set attributes on any optimizer. Only an engine's own ones are left to the engine."""
-        stock = [each for each in self.optimizers if library_of(type(each)) == "torch"]
-        custom = [] if self.engine else [each for each in self.optimizers if each not in stock]
-        watched = {f"optimizer {index}": each for index, each in enumerate([*custom, *stock])}
-        for name, each in self.objects.items():
-            if isinstance(each, Optimizer):
-                watched[f"state[{name!r}]"] = inner_optimizer(each)
+        stock = [optimizer for optimizer in self.optimizers if library_of(type(optimizer)) == "torch"]
+        custom = [] if self.engine else [optimizer for optimizer in self.optimizers if optimizer not in stock]
+        watched = {f"optimizer {index}": optimizer for index, optimizer in enumerate([*custom, *stock])}
+        for name, value in self.objects.items():
+            if isinstance(value, Optimizer):
+                watched[f"state[{name!r}]"] = inner_optimizer(value)
         return watched
 
     def step_ended(self) -> None:
@@ -179,8 +179,8 @@ class JobState:
     def save(self) -> dict[str, Any]:
         """Return the entries of a snapshot besides those of ``model`` and the RNG state."""
         with rng.preserved():
-            declared = {name: each.save() for name, each in self._declared.items()}
-            records = {name: each.save() for name, each in {"ddp": self._ddp, **self._parts}.items()}
+            declared = {name: declared.save() for name, declared in self._declared.items()}
+            records = {name: part.save() for name, part in {"ddp": self._ddp, **self._parts}.items()}
         if self._attributes.failure:  # an older snapshot resumes exactly, and this one would not
             raise CheckpointError(self._attributes.failure)
         return {"state": declared, "parts": {"version": VERSION, **records}}
@@ -198,7 +198,7 @@ class JobState:
         if LOOP_PART in self._parts and not has_framework_loop(saved):
             raise UsageError("a Checkpointer or a Manager wrote it, not --auto-prepare")
         parts: dict[str, Part] = {"ddp": self._ddp, **self._parts}
-        layouts = {name: getattr(each, "layout", each.save) for name, each in parts.items()}
+        layouts = {name: getattr(part, "layout", part.save) for name, part in parts.items()}
         names = set(saved["state"])
         if "parts" not in saved:
             records, migrated = migration.read_version_1(saved["state"], read, self._module, layouts)
@@ -211,11 +211,13 @@ class JobState:
             }
         self._check_declared(names)
         declared = {
-            name: read(("state", name), each.save()) for name, each in self._declared.items() if name in names
+            name: read(("state", name), declared.save())
+            for name, declared in self._declared.items()
+            if name in names
         }
         checked = {
-            name: _checked(name, each, parts[name].record_type)
-            for name, each in records.items()
+            name: _checked(name, record, parts[name].record_type)
+            for name, record in records.items()
             if name in parts
         }
         return {"state": declared, "parts": checked}
@@ -227,9 +229,13 @@ class JobState:
         for name, part in self._parts.items():
             _checked(name, read(("parts", name), None), part.record_type)
         members, declared = (saved["parts"]["attributes"][key] for key in ("members", "declared"))
-        lacking = [f"{path}.state_dict()" for path, each in declared.items() if tag_of(each) == "omitted"]
+        lacking = [
+            f"{path}.state_dict()" for path, encoded in declared.items() if tag_of(encoded) == "omitted"
+        ]
         for path in members.keys() - declared.keys():
-            lacking += [join(path, key) for key, each in members[path].items() if tag_of(each) == "omitted"]
+            lacking += [
+                join(path, key) for key, encoded in members[path].items() if tag_of(encoded) == "omitted"
+            ]
         return lacking
 
     def _check_declared(self, saved: set[str]) -> None:
@@ -252,7 +258,7 @@ class JobState:
         for name, value in state["state"].items():
             self._declared[name].load(value)
         lost = {name: part.load(records[name]) for name, part in self._parts.items() if name in records}
-        self._lost = [each for name, names in lost.items() if name != "attributes" for each in names]
+        self._lost = [path for name, names in lost.items() if name != "attributes" for path in names]
         self._loaded = records.get("attributes")
         self._lost_attributes = lost.get("attributes", [])
         self._script.after_load()

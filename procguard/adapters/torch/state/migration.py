@@ -32,7 +32,7 @@ def read_version_1(
         return {}, set()
     names = {name for name in saved if name != "procguard_engine"}
     live = layouts["optimizers"]()["by_index"]
-    examples = {f"optimizer {index}": each["state"] for index, each in live.items()}
+    examples = {f"optimizer {index}": optimizer["state"] for index, optimizer in live.items()}
     old = {name: read(("state", name), examples.get(name)) for name in names}
     indices = [int(name.split()[1]) for name in names if name.startswith("optimizer ")]
     optimizers = {
@@ -76,16 +76,16 @@ def _loop(old: dict[str, Any]) -> dict[str, Any]:
 def _attributes(old: dict[str, dict[str, Any]]) -> AttributesRecord:
     record = empty_record()
     for path, saved in old.items():
-        for key, each in saved.items():
+        for key, member in saved.items():
             if key == "state_dict()":
-                record["declared"][path] = _value(each)
+                record["declared"][path] = _value(member)
             elif key == "tensors()":
-                for name, tensor in each.items():
+                for name, tensor in member.items():
                     module, _, own = name.rpartition(".")
                     record["members"].setdefault(f"{path}.{module}".rstrip("."), {})[TENSOR + own] = tensor
             elif is_saved(key):
-                record["members"].setdefault(path, {})[key] = _value(each)
-                if type(each) is tuple and each[0] == "tensor" and each[1].numel() <= SMALL_NUMEL:
+                record["members"].setdefault(path, {})[key] = _value(member)
+                if type(member) is tuple and member[0] == "tensor" and member[1].numel() <= SMALL_NUMEL:
                     record["replaced"].setdefault(path, []).append(key)
     return record
 
@@ -114,13 +114,13 @@ def _value(old: Any) -> Any:
         return content
     if tag == "numbers":
         return {TYPE_KEY: "numbers", "items": content}
-    return _container(tag, [_value(each) for each in content], details[0])
+    return _container(tag, [_value(item) for item in content], details[0])
 
 
 def _container(kind: str, items: list[Any], detail: Any) -> Any:
     """The classes of named tuples and other subclasses were not stored, and come from the live value."""
     if kind in ("dict", "OrderedDict", "Counter", "defaultdict"):
-        pairs = [list(each) for each in zip(items[::2], items[1::2], strict=True)]
+        pairs = [list(pair) for pair in zip(items[::2], items[1::2], strict=True)]
         plain: Any = {TYPE_KEY: "dict" if kind == "defaultdict" else kind, "items": pairs}
         plain = {TYPE_KEY: kind, "items": plain, "factory": detail} if kind == "defaultdict" else plain
     elif kind in ("list", "tuple"):
@@ -139,11 +139,12 @@ def _position(old: dict[str, Any]) -> PositionRecord:
     return PositionRecord(
         batches=old["batches"],
         rng=old["start"],
-        loaders=[_loader(each) for each in old["plans"]],
-        stateful=own and [{"state": _value(state), "attributes": _attributes(each)} for state, each in own],
+        loaders=[_loader(plan) for plan in old["plans"]],
+        stateful=own
+        and [{"state": _value(state), "attributes": _attributes(attributes)} for state, attributes in own],
         others={
             "loaders": {
-                name: [_loader(each) if each else None for each in plans]
+                name: [_loader(plan) if plan else None for plan in plans]
                 for name, plans in others["plans"].items()
             },
             "reused": others["reused"],
@@ -162,7 +163,7 @@ def _loader(old: dict[str, Any]) -> LoaderRecord:
     if "start" in old:
         record["current_pass"] = PassRecord(
             start=_random_state(old["start"]),
-            draws={number: _random_state(each) for number, each in old["moments"].items()},
+            draws={number: _random_state(state) for number, state in old["moments"].items()},
             skipped=old["skipped"],
             placeholders=old["placeholders"],
             check=old["check"],
@@ -170,7 +171,7 @@ def _loader(old: dict[str, Any]) -> LoaderRecord:
     if "base_seed" in old:
         record["workers"] = {
             "base_seed": old["base_seed"],
-            "states": {worker: _random_state(each) for worker, each in old["workers"].items()},
+            "states": {worker: _random_state(state) for worker, state in old["workers"].items()},
             "dataset": None,
             "are_lost": old["lost_workers"],
         }

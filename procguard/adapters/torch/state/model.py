@@ -39,8 +39,8 @@ class ParameterNames:
     """Removes the prefixes of wrappers from the keys of a model's state dict."""
 
     def __init__(self, model: nn.Module) -> None:
-        wrapped = {id(each) for each in ddp_modules(model)}
-        prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
+        wrapped = {id(module) for module in ddp_modules(model)}
+        prefixes = [f"{name}.".lstrip(".") for name, module in model.named_modules() if id(module) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
         self._names: dict[str, str] = {}
 
@@ -50,7 +50,7 @@ class ParameterNames:
             for prefix in self._ddp_prefixes:
                 if name.startswith(f"{prefix}module."):
                     name = prefix + name.removeprefix(f"{prefix}module.")
-            parts = (each for each in name.split(".") if each not in internals.WRAPPER_ATTRS)
+            parts = (component for component in name.split(".") if component not in internals.WRAPPER_ATTRS)
             self._names[key] = ".".join(parts)
         return self._names[key]
 
@@ -126,23 +126,23 @@ class ModelState:
         """Also updates ``parameters``, after any hooks have run. Those of FSDP2 replace the parameters."""
         found = self._tree.known_state_dict() if self._weights is None else None
         if found is None:
-            found = {self._canonical_fqn(key): each for key, each in self._model_state_dict().items()}
+            found = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
             if not self._tree.is_current():
                 self._tree = ModuleTree(self.model, self._canonical_fqn)
             if self._weights is None:
                 self._tree.remember(found)
         self.parameters = self._tree.parameters
-        return {key: each for key, each in found.items() if not is_lazy(each)}
+        return {key: value for key, value in found.items() if not is_lazy(value)}
 
     def parameters_in(self, module: nn.Module) -> Iterable[torch.Tensor]:
         """Like ``module.parameters()``. For the whole model, those of the last ``read``."""
         if module is not self.model:
             return list(module.parameters())
-        return {id(each): each for each in self._tree.parameters.values()}.values()
+        return {id(parameter): parameter for parameter in self._tree.parameters.values()}.values()
 
     def buffers(self) -> dict[str, torch.Tensor]:
         named = self.model.named_buffers(remove_duplicate=False)
-        return {self._canonical_fqn(key): each for key, each in named}
+        return {self._canonical_fqn(key): tensor for key, tensor in named}
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
         """Return the parameter for a key path such as ``("optimizer", "state", fqn, "exp_avg")``."""
@@ -170,7 +170,7 @@ class ModelState:
     def compare_optimizers(self, gather: Callable[[Any], list[Any]]) -> None:
         """Stop sharing optimizer state if the ranks optimize different parameters. Collective."""
         optimized = set(map(id, parameters_of(self.optimizer)))
-        layout = zlib.crc32(bytes(id(each) in optimized for each in self.model.parameters()))
+        layout = zlib.crc32(bytes(id(parameter) in optimized for parameter in self.model.parameters()))
         found = gather([self.shares_optimizer_state, layout])
         self.shares_optimizer_state = all(found[rank] == [True, layout] for rank in self.replicated_ranks)
 
@@ -184,7 +184,9 @@ class ModelState:
 
     def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
-        meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
+        meshes = [
+            parameter.device_mesh.size() for parameter in self.model.parameters() if is_dtensor(parameter)
+        ]
         return self._is_whole_state and ranks in (len(self.replicated_ranks), *meshes)
 
     def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
@@ -234,8 +236,8 @@ class ModelState:
         return [
             module
             for module in self.model.modules()
-            for name, each in module.named_buffers(recurse=False)
-            if id(each) not in saved and name not in internals.non_persistent_buffers(module)
+            for name, buffer in module.named_buffers(recurse=False)
+            if id(buffer) not in saved and name not in internals.non_persistent_buffers(module)
         ]
 
     def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
@@ -272,7 +274,7 @@ class ModelState:
         load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
 
     def _group_counts(self) -> list[int]:
-        return [len(each.param_groups) for each in optimizers_in(self.optimizer)]
+        return [len(inner.param_groups) for inner in optimizers_in(self.optimizer)]
 
     def _add_groups(self, optimizer: Any, missing: list[list[str]], added: dict[str, bool]) -> None:
         """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
@@ -286,9 +288,12 @@ class ModelState:
         return self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
 
     def _param_group_fqns(self) -> list[list[str]]:
-        names = {id(each): name for name, each in reversed(self.parameters.items())}
+        names = {id(parameter): name for name, parameter in reversed(self.parameters.items())}
         try:
-            return [[names[id(each)] for each in group["params"]] for group in self.optimizer.param_groups]
+            return [
+                [names[id(parameter)] for parameter in group["params"]]
+                for group in self.optimizer.param_groups
+            ]
         except KeyError:
             raise UsageError(
                 "the optimizer has a parameter that is not in the model; put all trained parameters in one "
@@ -299,8 +304,8 @@ class ModelState:
 def _shapes(parameters: dict[str, torch.Tensor]) -> dict[str, torch.Size | None]:
     """Ignores what ``materialize`` repeats: pruning, and the initialization of lazy modules."""
     return {
-        name.removesuffix(internals.PRUNED_SUFFIXES[0]): None if is_lazy(each) else each.shape
-        for name, each in parameters.items()
+        name.removesuffix(internals.PRUNED_SUFFIXES[0]): None if is_lazy(parameter) else parameter.shape
+        for name, parameter in parameters.items()
     }
 
 

@@ -83,14 +83,14 @@ class ObjectEncoder(Encoder):
                 value if isinstance(value, np.generic) else (np.array if self._copies else np.asarray)(value)
             )
         if kind is list and len(parents) < self.depth_max and id(value) not in parents and logs.is_log(value):
-            return logs.pack(value, lambda each: self.encode(each, (*parents, id(value))))
+            return logs.pack(value, lambda item: self.encode(item, (*parents, id(value))))
         if kind is list and len(value) > NUMBERS_FROM and {*map(type, value)} in ({int}, {float}):
             numbers = np.array(value)
             if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
                 return {TYPE_KEY: "numbers", "items": numbers}
         if kind in MAPPINGS and any(map(self._graph.path_at_address, value)):
             items = [
-                [self._key(key), self.encode(each, (*parents, id(value)))] for key, each in value.items()
+                [self._key(key), self.encode(item, (*parents, id(value)))] for key, item in value.items()
             ]
             return {TYPE_KEY: kind.__name__, "items": items}
         encoded = super().encode(value, parents)
@@ -136,7 +136,7 @@ class ObjectEncoder(Encoder):
         record: dict[str, Any] = {TYPE_KEY: "object", "class": objects.class_name(type(value))}
         if isinstance(value, enum.Enum):
             return record | {TYPE_KEY: "enum member", "name": value.name, "value": convert(value.value)}
-        base = next((each for each in objects.CONTAINER_BASES if isinstance(value, each)), None)
+        base = next((base for base in objects.CONTAINER_BASES if isinstance(value, base)), None)
         is_part = not objects.is_value(value) and objects.is_part_of(value, None, follows_libraries=False)
         is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
         if base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
@@ -146,7 +146,7 @@ class ObjectEncoder(Encoder):
         if base is not None:
             record["items"] = convert(dict(value.items()) if isinstance(value, dict) else list(value))
         members = objects.members_of(value, with_tensors=True)
-        record["members"] = {key: convert(each) for key, each in members.items()}
+        record["members"] = {key: convert(member) for key, member in members.items()}
         if declaration := objects.declaration_of(value):
             record["declared"] = convert(declaration.save())
         return record
@@ -209,7 +209,7 @@ class ObjectDecoder(Decoder):
         is_complete = True
         # A flag such as ``is_open`` would keep its owner from creating a missing object again.
         kinds = SCALARS if self._is_cautious else {bool}
-        flags = {key for key, each in saved.items() if type(each) in kinds and key != "training"}
+        flags = {key for key, member in saved.items() if type(member) in kinds and key != "training"}
         for key in sorted(saved, key=flags.__contains__):
             if not is_complete and key in flags and live.get(key) is not saved[key]:
                 self.lost.append(join(path, key))
@@ -261,7 +261,7 @@ class ObjectDecoder(Decoder):
         if tag_of(saved) in ("reference", "same", "object", "omitted", "container", "unchanged"):
             return value
         if self._is_declared and isinstance(value, dict):
-            for key in [key for key, each in value.items() if each is _DROPPED]:
+            for key in [key for key, item in value.items() if item is _DROPPED]:
                 del value[key]
         if (
             self._in_place
@@ -335,7 +335,7 @@ class ObjectDecoder(Decoder):
             items = self.decode(saved["items"], twin)
         # An object from the start of training may still be in use under another name.
         is_free = self._graph.path_of(live) is None and not any(
-            live is each for each in self._objects.values()
+            live is known for known in self._objects.values()
         )
         if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):
             target = live if items is None else objects.refilled(live, items)
@@ -385,13 +385,13 @@ def _can_create(kind: type) -> bool:
     """Return whether an instance consists of nothing but its attributes and items."""
     if issubclass(kind, objects.CONTAINERS) or kind in objects.NAMESPACES:
         return True
-    bases = {each for each in kind.__mro__ if objects.library_of(each) not in (None, "abc", "typing")}
+    bases = {base for base in kind.__mro__ if objects.library_of(base) not in (None, "abc", "typing")}
     return not issubclass(kind, nn.Module) and bases <= {object}
 
 
 def _create(kind: Any, items: Any) -> Any:
     """The constructor is skipped, because its effects are among the saved attributes."""
-    base: Any = next((each for each in objects.CONTAINER_BASES if issubclass(kind, each)), None)
+    base: Any = next((base for base in objects.CONTAINER_BASES if issubclass(kind, base)), None)
     if base is None:
         return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
     if base in (tuple, frozenset):

@@ -78,9 +78,11 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
     """Return the attributes and slots of an object. ``with_tensors`` adds those of a module's state dict."""
     if isinstance(value, nn.Module):
         return _members_of_module(value, with_tensors)
-    members = {key: each for key, each in getattr(value, "__dict__", {}).items() if is_saved(key)}
+    members = {key: member for key, member in getattr(value, "__dict__", {}).items() if is_saved(key)}
     if isinstance(value, torch.optim.Optimizer):
-        return {key: each for key, each in members.items() if _is_saved_in_optimizer(type(value), key, each)}
+        return {
+            key: member for key, member in members.items() if _is_saved_in_optimizer(type(value), key, member)
+        }
     for name, slot in _slots_of(value).items():
         with suppress(AttributeError):  # the slot is empty
             members[name] = slot.__get__(value)
@@ -98,16 +100,16 @@ def _is_saved_in_optimizer(kind: type, key: str, value: Any) -> bool:
 def _members_of_module(module: nn.Module, with_tensors: bool) -> dict[str, Any]:
     members: dict[str, Any] = {}
     if not engines.is_wrapper(module):
-        members = {key: each for key, each in vars(module).items() if _is_saved_in_module(key)}
+        members = {key: member for key, member in vars(module).items() if _is_saved_in_module(key)}
         views = [
             key
-            for key, each in members.items()
-            if type(each) not in SCALARS and internals.is_fsdp1_view(each)
+            for key, member in members.items()
+            if type(member) not in SCALARS and internals.is_fsdp1_view(member)
         ]
         for name in (*pruning.pruned_names(module), *views):
             members.pop(name, None)  # each forward pass derives it from a parameter
     if with_tensors:
-        members |= {TENSOR + name: each for name, each in engines.own_local_tensors(module).items()}
+        members |= {TENSOR + name: tensor for name, tensor in engines.own_local_tensors(module).items()}
     else:
         members |= internals.non_persistent_buffers(module)
     return members | internals.children_of(module)
@@ -140,14 +142,14 @@ def remove(owner: Any, key: str) -> None:
 
 def refilled(live: Any, value: Any) -> Any:
     """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base."""
-    base: Any = next((each for each in (*CONTAINER_BASES, bytearray) if isinstance(live, each)), tuple)
+    base: Any = next((kind for kind in (*CONTAINER_BASES, bytearray) if isinstance(live, kind)), tuple)
     if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
         return value
     value = copy.copy(value) if value is live else value
     base.clear(live)
     if isinstance(live, dict):
-        for key, each in value.items():
-            base.__setitem__(live, key, each)
+        for key, item in value.items():
+            base.__setitem__(live, key, item)
     else:
         (base.update if base is set else base.extend)(live, value)
     return live
@@ -205,8 +207,8 @@ def loaded_class(name: str) -> type | None:
     """Return the class that ``class_name`` gave this name, if its module is loaded. Imports nothing."""
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)
-    for each in path.split("."):
-        found = getattr(found, "__dict__", {}).get(each)
+    for attribute in path.split("."):
+        found = getattr(found, "__dict__", {}).get(attribute)
     return found if isinstance(found, type) else _local_class(name)
 
 

@@ -53,7 +53,7 @@ class OtherOptimizers:
     def __init__(self, model: nn.Module, optimizers: dict[int, Any]) -> None:
         self._model = model
         self._optimizers = optimizers
-        self._initial_groups = {index: len(each.param_groups) for index, each in optimizers.items()}
+        self._initial_groups = {index: len(optimizer.param_groups) for index, optimizer in optimizers.items()}
 
     @property
     def has_shards(self) -> bool:
@@ -64,9 +64,9 @@ class OtherOptimizers:
         for index, optimizer in self._optimizers.items():
             record["by_index"][index] = record_of(optimizer)
             if added := optimizer.param_groups[self._initial_groups[index] :]:
-                names = {id(each): name for name, each in self._model.named_parameters()}
+                names = {id(parameter): name for name, parameter in self._model.named_parameters()}
                 record["added"][index] = [
-                    [names.get(id(each), "") for each in one["params"]] for one in added
+                    [names.get(id(parameter), "") for parameter in one["params"]] for one in added
                 ]
         return record
 
@@ -100,10 +100,14 @@ class LooseParameters:
     def save(self) -> LooseParametersRecord:
         if not self._optimizers:
             return LooseParametersRecord(by_optimizer=[])
-        held = {id(each) for module in self._modules for each in module.parameters()}
+        held = {id(parameter) for module in self._modules for parameter in module.parameters()}
         return LooseParametersRecord(
             by_optimizer=[
-                [each.detach() for each in parameters_of(one) if id(each) not in held and is_dense(each)]
+                [
+                    parameter.detach()
+                    for parameter in parameters_of(one)
+                    if id(parameter) not in held and is_dense(parameter)
+                ]
                 for one in self._optimizers
             ]
         )
@@ -111,7 +115,7 @@ class LooseParameters:
     def load(self, record: LooseParametersRecord) -> list[str]:
         lost = []
         for live, saved in zip(self.save()["by_optimizer"], record["by_optimizer"], strict=False):
-            if [each.shape for each in live] == [each.shape for each in saved]:
+            if [tensor.shape for tensor in live] == [tensor.shape for tensor in saved]:
                 for target, source in zip(live, saved, strict=True):
                     target.copy_(source)
             elif saved:
@@ -122,7 +126,7 @@ class LooseParameters:
 def record_of(optimizer: Any) -> OptimizerRecord:
     if not is_sharded(optimizer):
         return OptimizerRecord(state=to_plain(optimizer.state_dict()), groups=[])
-    groups = [{key: each for key, each in one.items() if key != "params"} for one in optimizer.param_groups]
+    groups = [{key: value for key, value in one.items() if key != "params"} for one in optimizer.param_groups]
     return OptimizerRecord(state=to_plain(optimizer.optim.state_dict()), groups=groups)
 
 

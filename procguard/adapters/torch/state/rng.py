@@ -93,9 +93,9 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
     random.setstate((python["version"], tuple(map(int, python["words"])), python["gauss"]))
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])
-    for module in (each for each in _device_modules() if each.is_initialized()):
-        for index, each in enumerate(state.get("devices", ())[: module.device_count()]):
-            module.set_rng_state(each, index)
+    for module in (module for module in _device_modules() if module.is_initialized()):
+        for index, device_state in enumerate(state.get("devices", ())[: module.device_count()]):
+            module.set_rng_state(device_state, index)
     # The rank may now use a device with another index.
     if "cuda" in state and torch.cuda.is_initialized():
         torch.cuda.set_rng_state(state["cuda"])
@@ -109,7 +109,7 @@ class Sources(TypedDict):
 
 
 def read_sources(generators: Sequence[Any]) -> Sources:
-    return Sources(shared=generator_state(), own=[state_of(each) for each in generators])
+    return Sources(shared=generator_state(), own=[state_of(generator) for generator in generators])
 
 
 def restore_sources(saved: Sources, generators: Sequence[Any]) -> None:
@@ -137,7 +137,9 @@ def _device_modules() -> list[Any]:
         internals.custom_device_type(),
     ]
     modules = [getattr(torch, name, None) for name in names]
-    return [each for each in modules if hasattr(each, "is_initialized") and hasattr(each, "get_rng_state")]
+    return [
+        module for module in modules if hasattr(module, "is_initialized") and hasattr(module, "get_rng_state")
+    ]
 
 
 # --- generators that the script has created ---------------------------------------------------------
@@ -172,7 +174,7 @@ def restored(saved: dict[str, Any], live: Any) -> Any:
         live = live if isinstance(live, np.random.RandomState) else np.random.RandomState()
         live.set_state(state)
     else:
-        bits = {each.__name__: each for each in np.random.BitGenerator.__subclasses__()}[
+        bits = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}[
             state["bit_generator"]
         ]
         fits = isinstance(live, np.random.Generator) and type(live.bit_generator) is bits

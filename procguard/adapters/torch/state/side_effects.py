@@ -27,8 +27,8 @@ class AttributeBackup:
 
     def __init__(self, owners: Iterable[Any]) -> None:
         self._members = [(owner, objects.members_of(owner)) for owner in owners]
-        values = (each for _, members in self._members for each in members.values())
-        self._items = [(each, _items_of(each)) for each in values if isinstance(each, _MUTABLE)]
+        values = (member for _, members in self._members for member in members.values())
+        self._items = [(value, _items_of(value)) for value in values if isinstance(value, _MUTABLE)]
 
     def restore(self, *, only_scalars: bool = False) -> None:
         for owner, before in self._members:
@@ -55,12 +55,12 @@ class TensorBackup:
     """
 
     def __init__(self, tensors: Sequence[torch.Tensor], *, is_rare: bool) -> None:
-        self._tensors = [local(each).detach() for each in tensors if is_dense(each)]
+        self._tensors = [local(tensor).detach() for tensor in tensors if is_dense(tensor)]
         self._digests = digests(self._tensors)
-        size = sum(each.nbytes for each in self._tensors)
+        size = sum(tensor.nbytes for tensor in self._tensors)
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         is_affordable = size <= SMALL_BYTES or (is_rare and size * ranks <= spare_bytes(ranks))
-        self._copies = [each.to("cpu", copy=True) for each in self._tensors] if is_affordable else None
+        self._copies = [tensor.to("cpu", copy=True) for tensor in self._tensors] if is_affordable else None
 
     def has_changed(self) -> bool:
         return digests(self._tensors) != self._digests

@@ -78,7 +78,7 @@ def tensor_signature(tensor: torch.Tensor) -> Any:
         with suppress(TypeError, RuntimeError):  # NumPy lacks some types
             return tensor.shape, tensor.dtype, tensor.detach().clone().numpy().tobytes()
     if subclasses.is_wrapper(tensor):
-        return [tensor_signature(each) for each in subclasses.plain_tensors(tensor)]
+        return [tensor_signature(plain) for plain in subclasses.plain_tensors(tensor)]
     return digests([tensor])[0] if is_dense(tensor) else Identity(tensor)
 
 
@@ -127,7 +127,7 @@ class _Signer:
             limit = DATA_ITEMS_MAX if self._is_data else ITEMS_MAX
             if len(value) > limit or self._visits_left < 0 or nesting >= NESTING_MAX:
                 raise TooLarge
-            items = [self.sign(each, nesting + 1) for each in items]
+            items = [self.sign(item, nesting + 1) for item in items]
         if type(value) not in objects.CONTAINERS:  # a subclass can have attributes too
             items.append(self._container(objects.members_of(value), nesting + 1))
         return type(value), items

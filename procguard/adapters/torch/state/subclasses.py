@@ -44,8 +44,8 @@ def plain_tensors(tensor: Any) -> Iterator[torch.Tensor]:
     if not is_wrapper(tensor):
         yield tensor
         return
-    for each in inner_tensors(tensor).values():
-        yield from plain_tensors(each)
+    for inner in inner_tensors(tensor).values():
+        yield from plain_tensors(inner)
 
 
 def flatten(tensor: Any) -> dict[str, Any]:
@@ -105,8 +105,8 @@ def describe(value: Any) -> str:
     if tag_of(record) != TAG:
         return "a plain tensor"
     inner = (
-        f"{name} ({describe(each)})" if is_wrapper(each) or tag_of(each) else f"{name} {list(each.shape)}"
-        for name, each in record[INNER_KEY].items()
+        f"{name} ({describe(inner)})" if is_wrapper(inner) or tag_of(inner) else f"{name} {list(inner.shape)}"
+        for name, inner in record[INNER_KEY].items()
     )
     return f"a {record['class'].rpartition(':')[2]} of {', '.join(inner)}"
 

@@ -23,7 +23,7 @@ class Trainable:
         self._model = model
         self._names = ParameterNames(model)
         self._parameters = list(model.parameters())
-        self._initial = [each.requires_grad for each in self._parameters]
+        self._initial = [parameter.requires_grad for parameter in self._parameters]
         self._changed: set[int] = set()
 
     @property
@@ -32,10 +32,14 @@ class Trainable:
 
     def save(self) -> TrainableRecord:
         flags = zip(self._parameters, self._initial, strict=True)
-        self._changed.update(id(each) for each, initial in flags if each.requires_grad != initial)
+        self._changed.update(
+            id(parameter) for parameter, initial in flags if parameter.requires_grad != initial
+        )
         named = self._model.named_parameters() if self._changed else ()
         changed = {
-            self._names.of(key): each.requires_grad for key, each in named if id(each) in self._changed
+            self._names.of(key): parameter.requires_grad
+            for key, parameter in named
+            if id(parameter) in self._changed
         }
         return TrainableRecord(requires_grad=changed)
 

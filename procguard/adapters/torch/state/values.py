@@ -76,18 +76,20 @@ class Encoder:
         if kind in MAPPINGS and not {*map(type, value)} <= {str, int}:
             return {TYPE_KEY: kind.__name__, "items": [[convert(key), convert(value[key])] for key in value]}
         if kind in MAPPINGS or kind in SEQUENCES:
-            return _map(value, lambda key, each: convert(each), self.unconverted)
+            return _map(value, lambda key, item: convert(item), self.unconverted)
         if kind in _COLLECTIONS.values():
-            items = [convert(each) for each in value]
+            items = [convert(item) for item in value]
             # The order of a set differs between processes, and replicas compare their states.
             return {
                 TYPE_KEY: kind.__name__,
                 "items": items if kind is torch.Size else sorted(items, key=repr),
             }
         if kind is deque:
-            return {TYPE_KEY: "deque", "items": [convert(each) for each in value], "maxlen": value.maxlen}
+            return {TYPE_KEY: "deque", "items": [convert(item) for item in value], "maxlen": value.maxlen}
         if kind is defaultdict:
-            factory = next((name for name, each in FACTORIES.items() if each is value.default_factory), None)
+            factory = next(
+                (name for name, factory in FACTORIES.items() if factory is value.default_factory), None
+            )
             return {TYPE_KEY: "defaultdict", "items": convert(dict(value)), "factory": factory}
         if kind in WRITTEN_AS_TEXT:
             return {TYPE_KEY: kind.__name__, "text": str(value)}
@@ -107,12 +109,14 @@ class Encoder:
             return {TYPE_KEY: _record_tag(type(value)), "name": value.name, "value": convert(value.value)}
         if (fields := _fields(value)) is None:
             return self.unsupported(value)
-        record: dict[str, Any] = {name: convert(each) for name, each in fields.items()}
+        record: dict[str, Any] = {name: convert(member) for name, member in fields.items()}
         # ``__post_init__`` may add data, but also a logger or a model, which the live object keeps.
         others = {
-            name: convert(each) for name, each in getattr(value, "__dict__", {}).items() if name not in fields
+            name: convert(member)
+            for name, member in getattr(value, "__dict__", {}).items()
+            if name not in fields
         }
-        if others := {name: each for name, each in others.items() if _is_plain(each)}:
+        if others := {name: member for name, member in others.items() if _is_plain(member)}:
             record[_ATTRIBUTES_KEY] = others
         return {TYPE_KEY: _record_tag(type(value))} | record
 
@@ -132,16 +136,16 @@ class Decoder:
         if type(saved) not in MAPPINGS and type(saved) not in SEQUENCES:
             return saved
         if not (tag := tag_of(saved)):
-            return _map(saved, lambda key, each: self.decode_item(key, each, item_of(live, key)), SCALARS)
+            return _map(saved, lambda key, item: self.decode_item(key, item, item_of(live, key)), SCALARS)
         if tag in _KEYED:
-            pairs = ((self.decode(key, None), each) for key, each in saved["items"])
-            return _KEYED[tag]({key: self.decode_item(key, each, item_of(live, key)) for key, each in pairs})
+            pairs = ((self.decode(key, None), item) for key, item in saved["items"])
+            return _KEYED[tag]({key: self.decode_item(key, item, item_of(live, key)) for key, item in pairs})
         if tag in _COLLECTIONS:
-            return _COLLECTIONS[tag](self.decode(each, None) for each in saved["items"])
+            return _COLLECTIONS[tag](self.decode(item, None) for item in saved["items"])
         if tag == "deque":
             items = enumerate(saved["items"])
             return deque(
-                [self.decode_item(key, each, item_of(live, key)) for key, each in items], saved["maxlen"]
+                [self.decode_item(key, item, item_of(live, key)) for key, item in items], saved["maxlen"]
             )
         if tag == "defaultdict":
             factory = getattr(live, "default_factory", FACTORIES.get(saved["factory"]))
@@ -172,7 +176,7 @@ class Decoder:
         if not tag.startswith(("dataclass ", "namedtuple ")):
             raise UsageError(f"the saved state holds {saved!r:.200}; upgrade ProcGuard and PyTorch")
         fields = {
-            key: self.decode(each, item_of(live, key)) for key, each in saved.items() if key != TYPE_KEY
+            key: self.decode(item, item_of(live, key)) for key, item in saved.items() if key != TYPE_KEY
         }
         return self._record(tag, fields, live)
 
@@ -276,7 +280,7 @@ def _needs_live_value(saved: Any) -> bool:
 def _is_plain(value: Any, depth: int = 0) -> bool:
     if type(value) in MAPPINGS or type(value) in SEQUENCES:
         items = [*value, *value.values()] if isinstance(value, dict) else value
-        return depth < Encoder.depth_max and all(_is_plain(each, depth + 1) for each in items)
+        return depth < Encoder.depth_max and all(_is_plain(item, depth + 1) for item in items)
     return type(value) in Encoder.unconverted or (
         isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufc"
     )
@@ -287,26 +291,28 @@ def _map(container: Any, convert: Callable[[Any, Any], Any], skipped: frozenset[
     is_mapping = isinstance(container, dict)
     changed = {
         key: new
-        for key, each in (container.items() if is_mapping else enumerate(container))
-        if type(each) not in skipped and (new := convert(key, each)) is not each
+        for key, item in (container.items() if is_mapping else enumerate(container))
+        if type(item) not in skipped and (new := convert(key, item)) is not item
     }
     if not changed:
         return container
     if is_mapping:
         return type(container)({**container, **changed})
-    return type(container)(changed.get(index, each) for index, each in enumerate(container))
+    return type(container)(changed.get(index, item) for index, item in enumerate(container))
 
 
 def _field_names(kind: Any) -> list[str]:
     if dataclasses.is_dataclass(kind):
-        return [each.name for each in dataclasses.fields(kind)]
+        return [field.name for field in dataclasses.fields(kind)]
     return list(getattr(kind, "_fields", ())) if issubclass(kind, tuple) else []
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass or named tuple, or None for any other value."""
     if isinstance(value, _StandIn):
-        return {name: each for name, each in vars(value).items() if name not in value.procguard_attributes}
+        return {
+            name: member for name, member in vars(value).items() if name not in value.procguard_attributes
+        }
     names = _field_names(type(value))
     if not names and not dataclasses.is_dataclass(type(value)):
         return None
@@ -316,11 +322,15 @@ def _fields(value: Any) -> dict[str, Any] | None:
 def _defaults(kind: Any) -> dict[str, Any]:
     if issubclass(kind, tuple):
         parameters = inspect.signature(kind).parameters.values()
-        return {each.name: each.default for each in parameters if each.default is not each.empty}
+        return {
+            parameter.name: parameter.default
+            for parameter in parameters
+            if parameter.default is not parameter.empty
+        }
     return {
-        each.name: each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
-        for each in dataclasses.fields(kind)
-        if each.default is not dataclasses.MISSING or each.default_factory is not dataclasses.MISSING
+        field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        for field in dataclasses.fields(kind)
+        if field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
     }
 
 

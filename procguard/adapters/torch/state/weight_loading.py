@@ -24,7 +24,7 @@ def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) 
     if not _accepts_strict(model):
         model.load_state_dict(saved)
         return
-    own = {id(each) for each in (*model.parameters(), *model.buffers())}
+    own = {id(tensor) for tensor in (*model.parameters(), *model.buffers())}
     for key, value in live.items():
         if is_wrapper(value) and id(value) in own:
             _overwrite(value, saved.pop(key))
@@ -59,7 +59,7 @@ def _load_quantization_states(model: nn.Module, keys: list[str], saved: dict[str
         state = getattr(weight, "quant_state", None)
         prefix = f"{name}."
         if state is not None and hasattr(state, "from_dict") and any(key.startswith(prefix) for key in keys):
-            entries = {key: each for key, each in saved.items() if key.startswith(prefix)}
+            entries = {key: value for key, value in saved.items() if key.startswith(prefix)}
             vars(state).update(vars(state.from_dict(entries, device=weight.device)))  # the layer shares it
 
 

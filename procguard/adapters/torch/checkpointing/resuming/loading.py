@@ -90,9 +90,9 @@ def report_diverged_ranks(reader: Reader, ranks: RankGroup) -> None:
     recorded = [reader.part.unverified]
     with suppress(Damaged, OSError):
         if reader.part.unverified is not None:  # include the ranks that the job no longer has
-            removed = (each for each in reader.parts.ranks if each % ranks.size == ranks.rank != each)
-            recorded += [reader.parts.read(each).unverified for each in removed]
-    found = {tuple(each) for of_rank in ranks.gather(recorded) for each in of_rank if each}
+            removed = (rank for rank in reader.parts.ranks if rank % ranks.size == ranks.rank != rank)
+            recorded += [reader.parts.read(rank).unverified for rank in removed]
+    found = {tuple(record) for of_rank in ranks.gather(recorded) for record in of_rank if record}
     if ranks.rank == 0 and len(found) > len({lowest_rank for lowest_rank, _ in found}):
         _log.warning(
             "The ranks' weights or other tensors differed at step %d, but were saved only once, so some "

@@ -95,10 +95,10 @@ class _Receiver:
         index = msgspec.json.decode(ranks.receive(holder), type=resolved(Index))
         if self._index is None:
             self._begin(index)
-        starts = {each.identity: each.start for each in index.part.chunks}
-        wanted = [each for each in self._missing if each.identity in starts]
-        self._missing = [each for each in self._missing if each.identity not in starts]
-        ranks.send(holder, msgspec.json.encode([(starts[each.identity], each.length) for each in wanted]))
+        starts = {chunk.identity: chunk.start for chunk in index.part.chunks}
+        wanted = [chunk for chunk in self._missing if chunk.identity in starts]
+        self._missing = [chunk for chunk in self._missing if chunk.identity not in starts]
+        ranks.send(holder, msgspec.json.encode([(starts[chunk.identity], chunk.length) for chunk in wanted]))
         for chunk in wanted:
             for offset, count in _pieces(chunk.start, chunk.length):
                 if os.pwrite(self._slot.descriptor, ranks.receive(holder), offset) != count:
@@ -110,15 +110,15 @@ class _Receiver:
         self._index = replace(mirror, part=mirror.original_part, original_chunks=())
         chunks = self._index.part.chunks
         neighbors = self._memory.neighbors
-        self._end = max((each.start + each.length for each in chunks), default=DATA_START)
-        empty = [each.slot for each in self._memory.buffers if each.slot.read_sealed() is None]
+        self._end = max((chunk.start + chunk.length for chunk in chunks), default=DATA_START)
+        empty = [buffer.slot for buffer in self._memory.buffers if buffer.slot.read_sealed() is None]
         if mirror.neighbors != neighbors or not empty:
             self._problem = "its node has other ranks than the lost one, or no free buffer"
             return
         self._slot = empty[0]
         try:
             self._slot.reserve(self._end, partial(spare_bytes, len(neighbors)))
-            self._missing = [*{each.start: each for each in chunks}.values()]  # tied weights share a start
+            self._missing = [*{chunk.start: chunk for chunk in chunks}.values()]  # tied weights share a start
         except MemoryError as error:
             self._slot.release()
             self._problem = str(error)

@@ -56,8 +56,8 @@ class SnapshotRecovery:
     ) -> None:
         self._directory = directory
         self._ranks = ranks
-        self._own = {each.name: each for each in snapshots}
-        self._mirrors = {each.name: each for each in mirrors}
+        self._own = {snapshot.name: snapshot for snapshot in snapshots}
+        self._mirrors = {mirror.name: mirror for mirror in mirrors}
         self.restored: str | None = None
 
     def run(self, memory: SnapshotMemory | None, *, awaits_any_node: bool) -> int:
@@ -70,18 +70,20 @@ class SnapshotRecovery:
         Returns:
             The step that a departed node has announced, if ``awaits_any_node`` took effect. Otherwise 0.
         """
-        gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
+        gathered = self._ranks.gather([self._describe(snapshot) for snapshot in self._own.values()])
         by_name: dict[str, list[_Holding]] = {}
-        for holding in (_Holding(*each) for node in gathered for each in node):
+        for holding in (_Holding(*fields) for node in gathered for fields in node):
             by_name.setdefault(holding.name, []).append(holding)
         if not by_name and awaits_any_node:
             return self._on_rank_0(self._await_any_node)
-        ordered = sorted(by_name.values(), key=lambda each: (_is_suspect(each), -each[0].step))
+        ordered = sorted(by_name.values(), key=lambda holdings: (_is_suspect(holdings), -holdings[0].step))
         for place, holdings in enumerate(ordered):
             if memory is not None and self._restore(holdings, memory):
                 self.restored = holdings[0].name
                 break
-            can_be_exact = any(not (_missing(each) or _is_suspect(each)) for each in ordered[place + 1 :])
+            can_be_exact = any(
+                not (_missing(holdings) or _is_suspect(holdings)) for holdings in ordered[place + 1 :]
+            )
             if self._publish(holdings, may_reseed=not can_be_exact):
                 break
         return 0
@@ -102,16 +104,16 @@ class SnapshotRecovery:
     def _restore(self, holdings: list[_Holding], memory: SnapshotMemory) -> bool:
         (name, step, size) = holdings[0][:3]
         nodes = memory.nodes
-        survivors = {rank: each.writer for each in holdings for rank in each.own}
-        holders = {rank: each.writer for each in holdings for rank in each.mirrored} | survivors
+        survivors = {rank: holding.writer for holding in holdings for rank in holding.own}
+        holders = {rank: holding.writer for holding in holdings for rank in holding.mirrored} | survivors
         if not size == len(holders) == len(nodes) or _is_suspect(holdings):
             return False
-        writer_on = {nodes[each.writer]: each.writer for each in holdings}
+        writer_on = {nodes[holding.writer]: holding.writer for holding in holdings}
         has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
         if has_moved or self._on_rank_0(partial(self._directory.has_step_or_later, step + 1)):
             return False
         found = filter(None, (self._mirrors.get(name), self._own.get(name)))
-        held = {rank: slot for each in found for rank, slot in each.by_rank.items()}
+        held = {rank: slot for snapshot in found for rank, slot in snapshot.by_rank.items()}
         return transfer_mirrors(self._ranks, memory, holders.keys() - survivors.keys(), holders, held)
 
     def _publish(self, holdings: list[_Holding], *, may_reseed: bool) -> bool:
@@ -120,11 +122,11 @@ class SnapshotRecovery:
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
-        absent = set(range(size)).difference(*(each.own for each in holdings))
+        absent = set(range(size)).difference(*(holding.own for holding in holdings))
         missing = _missing(holdings)
         own = self._own.get(name)
         mirror = self._mirrors.get(name)
-        whole = next((each.writer for each in holdings if each.is_whole and may_reseed), None)
+        whole = next((holding.writer for holding in holdings if holding.is_whole and may_reseed), None)
         if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
             if whole is None:
                 return False
@@ -146,7 +148,9 @@ class SnapshotRecovery:
     def _will_arrive(self, name: str, step: int, missing: set[int], may_wait: bool) -> bool:
         # Read the markers first, because a node removes its marker after it has staged its parts.
         markers = handover.markers(self._directory).values() if may_wait else ()
-        announced = {rank for each in markers if each.session == session_of(name) for rank in each.ranks}
+        announced = {
+            rank for marker in markers if marker.session == session_of(name) for rank in marker.ranks
+        }
         return missing <= announced | self._directory.staged_ranks(step, name)
 
     def _await_ranks(self, name: str, step: int, missing: set[int]) -> int:
@@ -163,9 +167,9 @@ class SnapshotRecovery:
 
     def _await_any_node(self) -> int:
         markers = handover.markers(self._directory).values()
-        step = max((each.step for each in markers), default=0)
+        step = max((marker.step for marker in markers), default=0)
         if step and not self._directory.has_step_or_later(step):
-            ranks = {rank for each in markers for rank in each.ranks}
+            ranks = {rank for marker in markers for rank in marker.ranks}
             self._await(ranks, lambda _: True, partial(self._directory.has_step_or_later, step))
         return step
 
@@ -189,9 +193,11 @@ class SnapshotRecovery:
 
 
 def _is_suspect(holdings: list[_Holding]) -> bool:
-    return any(each.is_suspect for each in holdings)
+    return any(holding.is_suspect for holding in holdings)
 
 
 def _missing(holdings: list[_Holding]) -> set[int]:
     """Return the ranks whose parts no node has, not even in a mirror."""
-    return set(range(holdings[0].size)).difference(*([*each.own, *each.mirrored] for each in holdings))
+    return set(range(holdings[0].size)).difference(
+        *([*holding.own, *holding.mirrored] for holding in holdings)
+    )

@@ -128,7 +128,7 @@ class Copier:
 def _allocate(buffer: Buffer, state: CapturedState) -> bool:
     """Make ``buffer`` fit ``state``. If there is too little memory, free the buffer and return False."""
     part = state.metadata.part
-    pin_memory = any(each.is_cuda for each in state.capture.data.values())
+    pin_memory = any(tensor.is_cuda for tensor in state.capture.data.values())
     try:
         if not buffer.fits(state.end, pin_memory):
             with pause_progress("allocating a snapshot") if state.end > SLOW_BUFFER_BYTES else nullcontext():

@@ -37,9 +37,9 @@ class DeviceHasher:
         """Hash contiguous tensors, with one transfer to the host."""
         if not tensors:
             return []
-        parts = [self._hash(each.detach()).to(tensors[0].device) for each in tensors]
-        on_host = torch.cat(parts).cpu().split([len(each) for each in parts])
-        return [each.numpy().tobytes() for each in on_host]
+        parts = [self._hash(tensor.detach()).to(tensors[0].device) for tensor in tensors]
+        on_host = torch.cat(parts).cpu().split([len(part) for part in parts])
+        return [sums.numpy().tobytes() for sums in on_host]
 
     def _hash(self, tensor: torch.Tensor) -> torch.Tensor:
         if tensor.device not in self._keys:
@@ -48,7 +48,7 @@ class DeviceHasher:
             words = tensor.view(-1).view(torch.int16)
             end = len(words) - len(words) % ROW_WORDS
             blocks = [*words[:end].view(-1, ROW_WORDS).split(BLOCK_ROWS), words[None, end:]]
-            tensor = torch.cat([each.double() @ key[: each.shape[1]] for each in blocks if each.numel()])
+            tensor = torch.cat([block.double() @ key[: block.shape[1]] for block in blocks if block.numel()])
         return tensor
 
 

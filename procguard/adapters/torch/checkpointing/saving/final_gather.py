@@ -30,7 +30,7 @@ def gather_if_all_arrive(store: dist.Store, rank: int, size: int, name: str, val
         store.set(f"{name}/{rank}", json.dumps(value))
         proposal = None
         if store.add(f"{name}/arrived", 1) == size:
-            proposal = [json.loads(store.get(f"{name}/{each}")) for each in range(size)]
+            proposal = [json.loads(store.get(f"{name}/{peer}")) for peer in range(size)]
         while proposal is None and not store.check([outcome]) and time.monotonic() < deadline:
             time.sleep(POLL_S)
         values: list[Any] | None = json.loads(store.compare_set(outcome, "", json.dumps(proposal)))

@@ -55,21 +55,21 @@ class Planner:
         if shards != self._shards:
             fixed: list[ShardSpec] = []
             varying: list[ShardSpec] = []
-            for each in shards:
-                is_varying = each.same_as is not None or each.key.startswith(VARYING_PREFIX)
-                (varying if is_varying else fixed).append(each)
+            for shard in shards:
+                is_varying = shard.same_as is not None or shard.key.startswith(VARYING_PREFIX)
+                (varying if is_varying else fixed).append(shard)
             if fixed != self.fixed:
                 self.fixed, self._of_fixed = fixed, self._extend(_EMPTY, fixed)
             self._shards, self._whole = shards, self._extend(self._of_fixed, varying)
         return self._whole
 
     def _extend(self, layout: Layout, shards: list[ShardSpec]) -> Layout:
-        chunks = {each.key: each for each in layout.chunks}
+        chunks = {chunk.key: chunk for chunk in layout.chunks}
         end = layout.end
         sources = set(layout.sources)
         loads: dict[tuple[int, ...], _Loads] = {}
         node = self._nodes[self._rank]
-        for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
+        for shard in sorted(shards, key=lambda chunk: (chunk.same_as is not None, chunk.key)):
             if shard.same_as is not None:
                 if first := chunks.get(shard.same_as):
                     chunks[shard.key] = replace(first, key=shard.key)

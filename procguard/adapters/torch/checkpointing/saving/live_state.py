@@ -145,7 +145,7 @@ class LiveState:
         self._frozen.close()
 
     def _content_ids(self, capture: Capture, shards: Iterable[ShardSpec | Chunk]) -> dict[str, str]:
-        keys = (each.key for each in shards if each.is_frozen and each.key not in capture.aliases)
+        keys = (shard.key for shard in shards if shard.is_frozen and shard.key not in capture.aliases)
         return self._frozen.content_ids({key: capture.data[key] for key in keys})
 
     def _new_capturer(self) -> Capturer:
@@ -156,10 +156,10 @@ class LiveState:
     ) -> list[_Outcome] | None:
         """Return every rank's outcome if the ranks can and must communicate. Raises if one has failed."""
         found = gather(own) if self._shares_errors or self._replication is not None else None
-        outcomes = None if found is None else [_Outcome(*each) for each in found]
-        for rank, each in enumerate(outcomes) if outcomes else [(self._ranks.rank, own)]:
-            if each.error:
-                raise CaptureFailed(f"rank {rank}: {each.error}", error)
+        outcomes = None if found is None else [_Outcome(*fields) for fields in found]
+        for rank, outcome in enumerate(outcomes) if outcomes else [(self._ranks.rank, own)]:
+            if outcome.error:
+                raise CaptureFailed(f"rank {rank}: {outcome.error}", error)
         return outcomes
 
     @internals.without_garbage_collection()
@@ -188,13 +188,13 @@ class LiveState:
         outcomes = self._exchange(own, gather)
         waited_s = time.perf_counter() - arrived
         if replication is not None:
-            found = None if outcomes is None else [each.digests for each in outcomes]
+            found = None if outcomes is None else [outcome.digests for outcome in outcomes]
             has_changed, unverified = replication.compare(capture, content_ids, found)
             if has_changed:
                 self._capturer = self._new_capturer()
                 capture = self._capturer.capture(state)
         index, end = self._index_of(capture, step, serial, unverified, content_ids)
-        obstacle = next((each.obstacle for each in outcomes or [own] if each.obstacle), "")
+        obstacle = next((outcome.obstacle for outcome in outcomes or [own] if outcome.obstacle), "")
         cost_s += time.perf_counter() - began - waited_s
         return CapturedState(index, capture, end, digests, cost_s, waited_s, obstacle)
 
@@ -230,7 +230,7 @@ class LiveState:
             keep_every=labels.keep_every,
             sources=sources,
             unverified=unverified,
-            content_ids={each.key: content_ids[each.key] for each in chunks if each.key in content_ids},
+            content_ids={chunk.key: content_ids[chunk.key] for chunk in chunks if chunk.key in content_ids},
         )
         index = Index(
             part,

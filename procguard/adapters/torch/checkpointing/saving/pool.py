@@ -91,21 +91,21 @@ class BufferPool:
             return None
         mirroring = Mirroring(memory.mirror_link, self._ranks, memory.nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
-        not_newer = [each for each in snapshots_in(memory.slots) if each.step <= step]
+        not_newer = [snapshot for snapshot in snapshots_in(memory.slots) if snapshot.step <= step]
         kept = mirroring.find_mirrored(not_newer, mirrors)
         is_wanted = is_only_replica and self._num_buffers(resumed) > 1
         if not mirroring.pair(memory.session, kept, is_wanted=is_wanted):
             return None
         self.mirroring = mirroring
         slot = kept.by_rank[self._ranks.rank].slot if kept else None
-        return next((each for each in self.buffers if each.slot is slot), None)
+        return next((buffer for buffer in self.buffers if buffer.slot is slot), None)
 
     def start(self, resumed: Resumed | None, mirrored: Buffer | None, checkpoint_age_s: float) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
         survives_restart = self._memory.link is not None
         if resumed is not None and self._memory.link is not None:
             self._memory.link.announce_resume()
-        importance = [(each.slot is self._resumed_slot, each is mirrored) for each in self.buffers]
+        importance = [(buffer.slot is self._resumed_slot, buffer is mirrored) for buffer in self.buffers]
         order = sorted(range(len(self.buffers)), key=importance.__getitem__)
         num_unused = len(order) - self._num_buffers(resumed)
         for index in order[:num_unused]:
@@ -157,7 +157,7 @@ class BufferPool:
     def read_newest(self) -> SealedSlot | None:
         """Find the newest complete snapshot in the buffers themselves. Unlike ``newest``, thread-safe."""
         complete = filter(None, (buffer.slot.read_sealed() for buffer in self.buffers))
-        return max(complete, key=lambda each: each.metadata.part.step, default=None)
+        return max(complete, key=lambda sealed: sealed.metadata.part.step, default=None)
 
     def clear(self, buffer: Buffer) -> None:
         """Drop the snapshot in ``buffer``, but keep its memory."""

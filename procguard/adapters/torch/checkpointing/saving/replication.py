@@ -33,7 +33,7 @@ def gather_unless_equal(ranks: RankGroup, value: Any) -> list[Any]:
     """Like ``ranks.gather``, but in the usual case of equal values, the cost does not grow with the ranks."""
     digest = blake2b(json.dumps(value).encode(), digest_size=DIGEST_BYTES).digest()
     words = list(memoryview(digest).cast("I"))
-    bounds = [*words, *(-each for each in words)]  # the maxima of these are the largest and smallest words
+    bounds = [*words, *(-word for word in words)]  # the maxima of these are the largest and smallest words
     return [value] * ranks.size if ranks.begin_max(bounds)() == bounds else ranks.gather(value)
 
 
@@ -69,7 +69,9 @@ class Replication:
 
     def digests_by_group(self, capture: Capture, content_ids: dict[str, str]) -> dict[str, str]:
         self._of_frozen = {
-            each: self._of_frozen[each] for each in content_ids.values() if each in self._of_frozen
+            content_id: self._of_frozen[content_id]
+            for content_id in content_ids.values()
+            if content_id in self._of_frozen
         }
         return {
             name: self._digest_of(keys, capture, content_ids)
@@ -109,7 +111,7 @@ class Replication:
 
         The result must not depend on ``content_ids``, since the ranks may be able to track different tensors.
         """
-        frozen = {each.key for each in capture.shards if each.is_frozen}
+        frozen = {shard.key for shard in capture.shards if shard.is_frozen}
         keys = sorted(keys)
         ties = {key: capture.aliases[key] for key in keys if key in capture.aliases}
         total = blake2b(json.dumps([keys, ties]).encode(), digest_size=DIGEST_BYTES)

@@ -50,7 +50,7 @@ def transformers_arguments(trainer: Any) -> dict[str, Any]:
     adapters = getattr(trainer.model, "peft_config", None)
     for adapter, config in adapters.items() if isinstance(adapters, dict) else ():
         found |= {
-            f"{name} of adapter {adapter!r}": each for name, each in _without_text(vars(config)).items()
+            f"{name} of adapter {adapter!r}": value for name, value in _without_text(vars(config)).items()
         }
     return found | {DATA_SEED: args.seed if args.data_seed is None else args.data_seed}
 

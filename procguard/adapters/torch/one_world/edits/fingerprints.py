@@ -51,18 +51,18 @@ class BaseModel(msgspec.Struct):
 
     @classmethod
     def of(cls, model: nn.Module) -> BaseModel:
-        pretrained = [each for each in model.modules() if _name_of(each)]
-        weights = {name: each for name, each in model.named_parameters() if not is_lazy(each)}
+        pretrained = [module for module in model.modules() if _name_of(module)]
+        weights = {name: parameter for name, parameter in model.named_parameters() if not is_lazy(parameter)}
         is_seeded = bool(_was_seeded)
         if pretrained and not is_seeded:
-            loaded = {id(each) for module in pretrained for each in module.parameters()}
-            weights = {name: each for name, each in weights.items() if id(each) in loaded}
-        frozen = [name for name, each in weights.items() if not each.requires_grad]
+            loaded = {id(parameter) for module in pretrained for parameter in module.parameters()}
+            weights = {name: weight for name, weight in weights.items() if id(weight) in loaded}
+        frozen = [name for name, weight in weights.items() if not weight.requires_grad]
         names = frozen or list(weights)
         checksums = {}
         for name in spread([name for name in names if weights[name].dim() > 1] or names, TENSORS_MAX):
             tensors = _plain_tensors(weights[name])
-            layout = name, [(each.dtype, each.shape) for each in tensors]
+            layout = name, [(tensor.dtype, tensor.shape) for tensor in tensors]
             checksums[zlib.crc32(repr(layout).encode())] = sample_checksum(tensors)
         return cls(" and ".join(dict.fromkeys(map(_name_of, pretrained))), bool(frozen), is_seeded, checksums)
 
@@ -87,7 +87,7 @@ def _plain_tensors(tensor: Any) -> list[torch.Tensor]:
     """Return this rank's memory of a tensor, which may be sharded or quantized."""
     if hasattr(tensor, "__tensor_flatten__"):
         inner = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
-        return [plain for each in inner if isinstance(each, torch.Tensor) for plain in _plain_tensors(each)]
+        return [plain for part in inner if isinstance(part, torch.Tensor) for plain in _plain_tensors(part)]
     tensor = getattr(tensor, "ds_tensor", tensor)
     return [] if tensor.is_meta or not tensor.numel() else [tensor.data.as_subclass(torch.Tensor)]
 
@@ -105,11 +105,13 @@ def describe_dataset(dataset: Any) -> str:
         samples = [table.slice(index, 1).to_pydict() for index in spread(range(len(table)), SAMPLES_MAX)]
     else:
         return f"{len(dataset)} samples"
-    leaves = internals.tree_leaves([dict(each) if isinstance(each, Mapping) else each for each in samples])
+    leaves = internals.tree_leaves(
+        [dict(sample) if isinstance(sample, Mapping) else sample for sample in samples]
+    )
     # A script may order its columns by a set, which differs in each process.
     checksum = sum(
-        zlib.crc32(ascii(each).encode()) if type(each) in SCALARS else sample_checksum([each])
-        for each in leaves
+        zlib.crc32(ascii(leaf).encode()) if type(leaf) in SCALARS else sample_checksum([leaf])
+        for leaf in leaves
     )
     return f"{len(dataset)} samples with checksum {checksum % 2**32:08x}"
 

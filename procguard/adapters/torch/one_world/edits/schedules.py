@@ -54,17 +54,21 @@ class Schedules:
 
     def __init__(self, schedulers: Iterable[Any], length: str) -> None:
         self._length = length
-        self._schedules = [_Schedule(each) for each in _with_nested(schedulers)]
+        self._schedules = [_Schedule(scheduler) for scheduler in _with_nested(schedulers)]
         self._has_record = False
-        self.excluded = [each.scheduler.lr_lambdas for each in self._schedules if each.is_stock]
+        self.excluded = [schedule.scheduler.lr_lambdas for schedule in self._schedules if schedule.is_stock]
 
     def save(self) -> SchedulesRecord:
-        return SchedulesRecord(length=self._length, schedules=[each.save() for each in self._schedules])
+        return SchedulesRecord(
+            length=self._length, schedules=[schedule.save() for schedule in self._schedules]
+        )
 
     def load(self, record: SchedulesRecord) -> list[str]:
         saved = record["schedules"]
         lost = []
-        self._has_record = [each["kind"] for each in saved] == [each.kind for each in self._schedules]
+        self._has_record = [record["kind"] for record in saved] == [
+            schedule.kind for schedule in self._schedules
+        ]
         for schedule, own in zip(self._schedules, saved, strict=True) if self._has_record else ():
             lost += schedule.load(own, has_same_length=record["length"] == self._length)
         return lost
@@ -105,10 +109,10 @@ class _Schedule:
         if not has_same_length:
             self._is_stretched = record != self.save()
         elif self.is_stock and functions != stock_functions(self.scheduler):
-            if not (functions and all(_stock_function(each["name"]) for each in functions)):
+            if not (functions and all(_stock_function(function["name"]) for function in functions)):
                 return ["scheduler.lr_lambdas"]
             values["lr_lambdas"][:] = [
-                partial(_stock_function(each["name"]), **each["keywords"]) for each in functions
+                partial(_stock_function(function["name"]), **function["keywords"]) for function in functions
             ]
         return []
 
@@ -144,8 +148,10 @@ class _Schedule:
 def stock_functions(scheduler: Any) -> list[FunctionRecord]:
     """Describe a schedule of Transformers. For any other, return an empty list."""
     records = []
-    for each in getattr(scheduler, "lr_lambdas", ()):
-        function, keywords = (each.func, each.keywords) if isinstance(each, partial) else (each, {})
+    for lr_lambda in getattr(scheduler, "lr_lambdas", ()):
+        function, keywords = (
+            (lr_lambda.func, lr_lambda.keywords) if isinstance(lr_lambda, partial) else (lr_lambda, {})
+        )
         name = getattr(function, "__name__", "")
         if function is not _stock_function(name) or not is_plain(keywords):
             return []
@@ -158,7 +164,7 @@ def _stock_function(name: str) -> Any:
 
 
 def _with_nested(schedulers: Iterable[Any]) -> Iterator[Any]:
-    for each in schedulers:
-        if hasattr(each, "__dict__"):
-            yield each
-            yield from _with_nested(internals.nested_schedulers(each))
+    for scheduler in schedulers:
+        if hasattr(scheduler, "__dict__"):
+            yield scheduler
+            yield from _with_nested(internals.nested_schedulers(scheduler))

@@ -68,7 +68,7 @@ class TrainerScriptSettings(ScriptSettings):
             self._own[BASE_MODEL] = model.base_model
 
     def add_optimization(self, optimizers: Sequence[Any], schedulers: Sequence[Any]) -> None:
-        with_groups = [each for each in optimizers if hasattr(each, "param_groups")]
+        with_groups = [optimizer for optimizer in optimizers if hasattr(optimizer, "param_groups")]
         self.add_optimizer("the optimizer", OptimizerList(with_groups))
         self._other_traits[OPTIMIZERS] = " and ".join(type(optimizer).__name__ for optimizer in optimizers)
         for index, scheduler in enumerate(schedulers):
@@ -158,7 +158,7 @@ class TrainerScriptSettings(ScriptSettings):
     def _describe(self, name: str, saved: str) -> str:
         own = self._own[name]
         if name == BASE_MODEL:
-            saved, own = (repr(_decoded(each).name) for each in (saved, own))
+            saved, own = (repr(_decoded(setting).name) for setting in (saved, own))
             if saved == own:
                 return "the frozen weights of the model differ from the saved ones"
         label = re.sub(r" in group \d+", "", name)
@@ -183,5 +183,6 @@ def _unless_unusual(describe: Callable[[], T]) -> T | None:
 
 def _schedule_type(name: str, scheduler: Any) -> dict[str, str]:
     return {
-        f"the type of {name}": STOCK_FUNCTION.sub(r"\1", each["name"]) for each in stock_functions(scheduler)
+        f"the type of {name}": STOCK_FUNCTION.sub(r"\1", function["name"])
+        for function in stock_functions(scheduler)
     }

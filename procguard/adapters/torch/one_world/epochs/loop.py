@@ -78,12 +78,12 @@ class EpochLoop:
         self._model = model
         self._engine = engine
         self._generators = generators_in(objects)
-        schedulers = [inner_scheduler(each) for each in objects]
-        self._schedulers = [each for each in schedulers if isinstance(each, LRScheduler)]
+        schedulers = [inner_scheduler(value) for value in objects]
+        self._schedulers = [scheduler for scheduler in schedulers if isinstance(scheduler, LRScheduler)]
         self._rank: int = dist.get_rank() if dist.is_initialized() else 0
         self._ranks: int = dist.get_world_size() if dist.is_initialized() else 1
         self.loaders = ScriptLoaders(self, self._ranks, self._generators, report_progress)
-        declared = [each for each in objects if isinstance(each, torch.optim.Optimizer)]
+        declared = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
         self._random = rng.read_sources(self._generators)
         self._objects = objects
@@ -110,8 +110,8 @@ class EpochLoop:
     def following(self, loaders: Sequence[Any]) -> Iterator[None]:
         """Follow ``loaders`` from now on, unless the block fails."""
         try:
-            for each in loaders:
-                self.follow(each)
+            for loader in loaders:
+                self.follow(loader)
             yield
         except BaseException:
             self._detach()
@@ -163,7 +163,7 @@ class EpochLoop:
 
     def epochs(self, start: int, stop: int) -> Iterator[int]:
         self._machine.begin()
-        self._settings = [_numbers_in(each) for each in self._hyperparameters()]
+        self._settings = [_numbers_in(settings) for settings in self._hyperparameters()]
         if self.loaders.saved is None:
             self._machine.epoch = start
         elif self._stays_out_of_loop():
@@ -278,7 +278,7 @@ class EpochLoop:
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
         self._machine.end_step()
-        self._forgotten.step_ended(each.loader for each in self.loaders.followed)
+        self._forgotten.step_ended(followed.loader for followed in self.loaders.followed)
         try:
             self._attendance.end_step(self._job_step, is_inside_pass=is_inside_pass)
         except SystemExit:
@@ -308,8 +308,8 @@ class EpochLoop:
         self._session.finish_resume(has_replayed=True)
 
     def _hyperparameters(self) -> list[dict[str, Any]]:
-        groups = [group for each in self._updates.optimizers for group in each.param_groups]
-        return [vars(each) for each in self._schedulers] + groups
+        groups = [group for optimizer in self._updates.optimizers for group in optimizer.param_groups]
+        return [vars(scheduler) for scheduler in self._schedulers] + groups
 
     def _stays_out_of_loop(self) -> bool:
         """Collective, because only the nodes that were not replaced can recognize a restart."""
@@ -413,4 +413,4 @@ def _numbers_in(settings: dict[str, Any]) -> dict[str, Any]:
     def is_number(value: Any) -> bool:
         return all(map(is_number, value)) if type(value) in (list, tuple) else isinstance(value, (int, float))
 
-    return {key: copy.deepcopy(each) for key, each in settings.items() if is_number(each)}
+    return {key: copy.deepcopy(value) for key, value in settings.items() if is_number(value)}

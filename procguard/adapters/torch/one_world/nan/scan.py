@@ -42,24 +42,24 @@ class WeightScan:
         self.started_with_nan = any(map(_has_nan, self._non_finite()))
 
     def read_all(self) -> Finding:
-        changed = [each for each in self._non_finite() if id(each) in self._finite]
+        changed = [parameter for parameter in self._non_finite() if id(parameter) in self._finite]
         known, self._infinite = self._infinite, set(map(id, changed))
         return Finding(any(map(_has_nan, changed)), not self._infinite <= known)
 
     def has_nan_state(self, optimizer: Any) -> bool:
         """Return whether the optimizer's state of a finite parameter holds a NaN."""
-        states = (each for key, each in getattr(optimizer, "state", {}).items() if id(key) in self._finite)
-        values = (each for state in states if isinstance(state, dict) for each in state.values())
+        states = (state for key, state in getattr(optimizer, "state", {}).items() if id(key) in self._finite)
+        values = (value for state in states if isinstance(state, dict) for value in state.values())
         return any(
-            isinstance(each, torch.Tensor) and _is_readable(each) and _has_nan(each) for each in values
+            isinstance(value, torch.Tensor) and _is_readable(value) and _has_nan(value) for value in values
         )
 
     def sample(self, step: int) -> None:
         """Begin to read a few values, without waiting for the device."""
-        tensors = [_values(each) for each in self._sampled if is_dense(each)]
-        if not tensors or any(each.device != tensors[0].device for each in tensors):
+        tensors = [_values(tensor) for tensor in self._sampled if is_dense(tensor)]
+        if not tensors or any(tensor.device != tensors[0].device for tensor in tensors):
             return
-        has_nan = torch.cat([_first_row(each) for each in tensors]).isnan().any()
+        has_nan = torch.cat([_first_row(tensor) for tensor in tensors]).isnan().any()
         event = None
         if has_nan.is_cuda:
             stream = torch.cuda.current_stream(has_nan.device)
@@ -77,18 +77,18 @@ class WeightScan:
 
     def _non_finite(self) -> list[torch.Tensor]:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for each in filter(_is_readable, self._parameters()):
-            by_device.setdefault(local(each).device, []).append(each)
+        for parameter in filter(_is_readable, self._parameters()):
+            by_device.setdefault(local(parameter).device, []).append(parameter)
         found: list[torch.Tensor] = []
         for device, tensors in by_device.items():
             # A sum reads a tensor once and needs no memory, but it can overflow.
-            sums = torch.stack([_values(each).sum() for each in tensors]).tolist()
+            sums = torch.stack([_values(tensor).sum() for tensor in tensors]).tolist()
             finite: list[torch.Tensor] = []
-            for each, total in zip(tensors, sums, strict=True):
+            for tensor, total in zip(tensors, sums, strict=True):
                 is_finite = math.isfinite(total) or bool(
-                    torch.stack(_values(each).aminmax()).isfinite().all()
+                    torch.stack(_values(tensor).aminmax()).isfinite().all()
                 )
-                (finite if is_finite else found).append(each)
+                (finite if is_finite else found).append(tensor)
             self._finite.update(map(id, finite))
             if finite and device.type in ("cpu", "cuda"):
                 self._sampled = finite[:: -math.ceil(len(finite) / SAMPLED_TENSORS)]

@@ -139,7 +139,7 @@ class NanWatch:
         directory = self._snapshots.directory
         assert accepted is not None
         try:
-            steps = [each for each in directory.steps() if each < accepted.incident.step]
+            steps = [saved_step for saved_step in directory.steps() if saved_step < accepted.incident.step]
         except OSError:
             return accepted.text
         if not steps:
@@ -154,6 +154,8 @@ class NanWatch:
 
     def _trained_parameters(self) -> Iterable[torch.Tensor]:
         state = self._state
-        optimizers = [each for each in state.optimizers if hasattr(each, "param_groups")]
-        optimized = [parameter for each in optimizers for parameter in parameters_of(each)]
-        return (each for each in optimized or state.model.model.parameters() if each.requires_grad)
+        optimizers = [optimizer for optimizer in state.optimizers if hasattr(optimizer, "param_groups")]
+        optimized = [parameter for optimizer in optimizers for parameter in parameters_of(optimizer)]
+        return (
+            parameter for parameter in optimized or state.model.model.parameters() if parameter.requires_grad
+        )

@@ -196,7 +196,7 @@ class BatchSchedule:
         self.own_shares = shares = range(0) if number is None else shares_of(number)
         self.contributes = bool(shares) and number not in bad
         if self.global_batch is not None or bad:
-            counted = len(self._divide(0, 1)) - sum(len(shares_of(each)) for each in bad)
+            counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_step)) for bad_step in bad)
             weight = len(shares) / counted if self.contributes else 0.0
             loop_of(manager).contribution = Contribution(
                 self._assigned_step, weight, weight, self.global_batch is not None

@@ -57,11 +57,11 @@ class CustomOrder:
         self.name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
-        allowed = {1} | {each.ranks for each in sampler_chain(sampler) if isinstance(each, RankShare)}
-        for each in sampler_chain(sampler):
-            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) not in allowed:
+        allowed = {1} | {layer.ranks for layer in sampler_chain(sampler) if isinstance(layer, RankShare)}
+        for layer in sampler_chain(sampler):
+            if (ranks := getattr(layer, "num_replicas", getattr(layer, "num_processes", 1))) not in allowed:
                 raise UsageError(
-                    f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
+                    f"{type(layer).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"
                 )
         self.length = len(sampler)
@@ -111,13 +111,15 @@ class CustomOrder:
         return None
 
     def items(self, epoch: int, seed: int) -> Iterable[Any]:
-        for each in sampler_chain(self.source):
-            if isinstance(getattr(each, "generator", None), torch.Generator):
-                if hasattr(each, "set_epoch"):  # TRL's reseeds its generator only the first time for an epoch
-                    each.set_epoch(epoch)
-                each.generator.manual_seed(seed)
-            if hasattr(each, "set_epoch"):
-                each.set_epoch(epoch)
+        for layer in sampler_chain(self.source):
+            if isinstance(getattr(layer, "generator", None), torch.Generator):
+                if hasattr(
+                    layer, "set_epoch"
+                ):  # TRL's reseeds its generator only the first time for an epoch
+                    layer.set_epoch(epoch)
+                layer.generator.manual_seed(seed)
+            if hasattr(layer, "set_epoch"):
+                layer.set_epoch(epoch)
         items: Iterable[Any] = self.source
         return items
 
@@ -127,7 +129,9 @@ class CustomOrder:
             size = len(self.source.data_source)
             blocks = range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
             generators = (np.random.RandomState([self._seed, epoch, block]) for block in blocks)
-            drawn = np.concatenate([each.randint(size, size=LAZY_BLOCK_SIZE) for each in generators])
+            drawn = np.concatenate(
+                [generator.randint(size, size=LAZY_BLOCK_SIZE) for generator in generators]
+            )
             return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
         indices: list[int] = self.drawn_epoch(epoch).indices[first:end].tolist()
         return indices

@@ -21,8 +21,8 @@ from procguard.errors import UsageError
 
 def generator_seed(loader: DataLoader[Any]) -> int | None:
     """Return a seed derived from the generator of a loader's sampler, or None if it has no generator."""
-    found = (getattr(each, "generator", None) for each in sampler_chain(loader.batch_sampler))
-    generator = next((each for each in found if isinstance(each, torch.Generator)), None)
+    found = (getattr(layer, "generator", None) for layer in sampler_chain(loader.batch_sampler))
+    generator = next((generator for generator in found if isinstance(generator, torch.Generator)), None)
     if generator is None:
         return None
     seed = generator.initial_seed()
@@ -62,7 +62,7 @@ class EpochStarts:
 
     def add(self, order: str, epoch: int, state: torch.Tensor) -> None:
         self._ahead[epoch] = state
-        for reached in sorted(each for each in self._ahead if each <= self._schedule.epoch):
+        for reached in sorted(epoch for epoch in self._ahead if epoch <= self._schedule.epoch):
             self._recorded[order] = reached, base64.b64encode(self._ahead.pop(reached).numpy()).decode()
 
     def find(self, order: str, after: int, up_to: int) -> tuple[int, torch.Tensor] | None:

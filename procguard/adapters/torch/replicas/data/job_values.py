@@ -40,5 +40,5 @@ def gather_bytes(manager: Any, rank: int, ranks: int, content: bytes) -> list[li
         own.split(sizes)[replica * ranks + rank].copy_(part)
     if (merged := job_maximum(manager, ranks, own)) is None:
         return None
-    parts = [each.numpy().tobytes() for each in merged.split(sizes)[:-1]]
+    parts = [piece.numpy().tobytes() for piece in merged.split(sizes)[:-1]]
     return [parts[start : start + ranks] for start in range(0, len(parts), ranks)]

@@ -72,13 +72,15 @@ def _has_own_order(loader: Any) -> bool:
 
 def _checksum(batches: Any) -> int:
     """Draw with one seed on all ranks, so that only a dependence on the rank makes a difference."""
-    found = [getattr(each, "generator", None) for each in sampler_chain(batches)]
-    states = {each: each.get_state() for each in found if isinstance(each, torch.Generator)}
+    found = [getattr(layer, "generator", None) for layer in sampler_chain(batches)]
+    states = {
+        generator: generator.get_state() for generator in found if isinstance(generator, torch.Generator)
+    }
     try:
         for generator in states:
             generator.manual_seed(0)
         with seeded(0):
-            return zlib.crc32(repr([list(each) for each in islice(batches, COMPARED_BATCHES)]).encode())
+            return zlib.crc32(repr([list(batch) for batch in islice(batches, COMPARED_BATCHES)]).encode())
     finally:
         for generator, state in states.items():
             generator.set_state(state)

@@ -49,7 +49,9 @@ class Shards:
                 "the dataset is already divided among ranks, which ElasticLoader does itself; remove "
                 "split_dataset_by_node()"
             )
-        self._ends = np.cumsum([0, *(each.num_shards if _is_sharded(each) else 1 for each in self._members)])
+        self._ends = np.cumsum(
+            [0, *(member.num_shards if _is_sharded(member) else 1 for member in self._members)]
+        )
         self.count = int(self._ends[-1])
 
     def index(self, epoch: int, shard: int) -> int:

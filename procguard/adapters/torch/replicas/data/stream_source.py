@@ -153,7 +153,7 @@ class StreamSource:
             return
         try:
             state = json.loads(state_dict["stream"])
-            cursors = [Cursor(*each[:-1], base64.b64decode(each[-1])) for each in state["cursors"]]  # type: ignore[call-arg]
+            cursors = [Cursor(*fields[:-1], base64.b64decode(fields[-1])) for fields in state["cursors"]]  # type: ignore[call-arg]
             layout, step = state["layout"], state["step"]
             position = Position(state["epoch"], state["opened"], tuple(cursors))
         except (KeyError, TypeError, ValueError) as error:

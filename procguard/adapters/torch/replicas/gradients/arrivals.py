@@ -54,7 +54,7 @@ class Arrivals:
         weakref.finalize(self, self._log.clear).atexit = False  # the hooks outlive this object
 
     def hook(self, parameters: Collection[torch.Tensor]) -> None:
-        devices = {each.device for each in parameters}
+        devices = {parameter.device for parameter in parameters}
         # Autograd has one thread per device, and they cannot share the log.
         hooks = self._new_hooks(*devices) if len(devices) == 1 else [self._nothing.notify]
         for parameter in parameters:

@@ -31,13 +31,15 @@ class AveragedParameters:
     def __init__(self, wrapper: nn.Module, module: nn.Module) -> None:
         parameters = list(module.parameters())
         self._wrapper = weakref.ref(wrapper)
-        self._all = {id(each): weakref.ref(each) for each in parameters}
-        self._initially_frozen = [weakref.ref(each) for each in parameters if not each.requires_grad]
-        self.tensors = [each for each in parameters if each.requires_grad]
+        self._all = {id(parameter): weakref.ref(parameter) for parameter in parameters}
+        self._initially_frozen = [
+            weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad
+        ]
+        self.tensors = [parameter for parameter in parameters if parameter.requires_grad]
         self.ids = set(map(id, self.tensors))
         if not self.tensors:
             raise UsageError(f"{type(module).__name__} has no parameter that requires a gradient")
-        if any(wrapper_of(each) is not None for each in self.tensors):
+        if any(wrapper_of(tensor) is not None for tensor in self.tensors):
             raise UsageError(
                 f"a parameter of this {type(module).__name__} is in another "
                 "DistributedDataParallel, and would be averaged twice; wrap one module that contains "
@@ -59,7 +61,7 @@ class AveragedParameters:
     def others(self, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         if len(parameters) <= len(self.tensors) and all(map(is_, parameters, self.tensors)):
             return []
-        return [each for each in parameters if id(each) not in self.ids]
+        return [parameter for parameter in parameters if id(parameter) not in self.ids]
 
     def flags(self) -> bytes:
         known = [reference() for reference in self._all.values()]
@@ -77,8 +79,10 @@ class AveragedParameters:
         if not self._initially_frozen:
             return False
         frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
-        changed = [each for each in frozen if each.requires_grad is not (id(each) in self.ids)]
-        changed = [each for each in changed if self.find(id(each)) is not None]
+        changed = [
+            parameter for parameter in frozen if parameter.requires_grad is not (id(parameter) in self.ids)
+        ]
+        changed = [parameter for parameter in changed if self.find(id(parameter)) is not None]
         if not changed:
             return False
         if manager.use_async_quorum:
@@ -92,7 +96,9 @@ class AveragedParameters:
                 _owners[parameter] = self._wrapper
             else:
                 del _owners[parameter]
-        self.tensors = [each for each in self.including_frozen() if wrapper_of(each) is self._wrapper()]
+        self.tensors = [
+            parameter for parameter in self.including_frozen() if wrapper_of(parameter) is self._wrapper()
+        ]
         self.ids = set(map(id, self.tensors))
         return True
 

@@ -45,7 +45,9 @@ class Bucket:
         """The number of elements in ``flat``. Increase it before the first use to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self.large = {
-            i for i, each in enumerate(parameters) if each.is_cpu and local(each).nbytes >= LARGE_BYTES
+            i
+            for i, parameter in enumerate(parameters)
+            if parameter.is_cpu and local(parameter).nbytes >= LARGE_BYTES
         }
         self.last = set(range(len(parameters)))
         """All parameters at first. After a pass, the one that arrived last, and one that got no gradient."""
@@ -56,7 +58,7 @@ class Bucket:
         self._views: list[torch.Tensor] = []
         self._addresses: list[int] = []
         # Optimizers are fastest if the gradient has the parameter's strides (e.g. channels last).
-        self._templates = [torch.empty_like(local(each), device="meta") for each in parameters]
+        self._templates = [torch.empty_like(local(parameter), device="meta") for parameter in parameters]
         self._assigned_grads: dict[int, weakref.ref[torch.Tensor]] = {}
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
@@ -73,7 +75,7 @@ class Bucket:
         """Return the local gradients of those of the given parameters that have one."""
         parameters = self.parameters
         found = {index: gradient for index in indices if (gradient := parameters[index].grad) is not None}
-        require_dense({each.layout for each in found.values()})
+        require_dense({gradient.layout for gradient in found.values()})
         if not self._is_sharded:
             return found
         for index, gradient in found.items():
@@ -99,7 +101,9 @@ class Bucket:
             self._allocate()
         parameters = self.parameters
         views = self._views
-        moved = [index for index, each in gradients.items() if each.data_ptr() != self._addresses[index]]
+        moved = [
+            index for index, gradient in gradients.items() if gradient.data_ptr() != self._addresses[index]
+        ]
         absent = (
             [index for index in indices if index not in gradients] if len(gradients) < len(indices) else []
         )
@@ -110,7 +114,7 @@ class Bucket:
                 self._unused += unused
             if scale and gradients:
                 self._copy(gradients, moved, scale, is_whole=len(indices) == len(parameters))
-        moved += [each for each in absent if include_frozen or parameters[each].requires_grad]
+        moved += [index for index in absent if include_frozen or parameters[index].requires_grad]
         owners = list(map(parameters.__getitem__, moved))
         given = list(map(torch.Tensor.detach, map(views.__getitem__, moved)))
         if self._is_sharded:
@@ -163,10 +167,12 @@ class Bucket:
         """Return whether other code changed or replaced a gradient after the reduction started."""
         if self._version is None or self.flat is None:
             return False
-        gradients = [each.grad for each in self.parameters]
+        gradients = [parameter.grad for parameter in self.parameters]
         pairs = zip(map(local, gradients) if self._is_sharded else gradients, self._addresses, strict=True)
-        moved = [each for each, address in pairs if each is not None and each.data_ptr() != address]
-        return internals.version_of(self.flat) != self._version or any(each.numel() for each in moved)
+        moved = [
+            gradient for gradient, address in pairs if gradient is not None and gradient.data_ptr() != address
+        ]
+        return internals.version_of(self.flat) != self._version or any(gradient.numel() for gradient in moved)
 
     def may_have_unused(self, *, contributed: bool) -> bool:
         """Return whether ``use_counts`` must be read to find parameters that no rank used."""
@@ -197,14 +203,14 @@ class Bucket:
         first = local(self.parameters[0])
         if first.device.type == "cpu":
             keep_freed_memory()
-        offsets = accumulate([each.numel() for each in self._templates], initial=0)
+        offsets = accumulate([template.numel() for template in self._templates], initial=0)
         with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
             flat = self.flat = torch.empty(self.size, dtype=first.dtype, device=first.device)
             self._views = [
-                flat.as_strided(each.size(), each.stride(), offset)
-                for each, offset in zip(self._templates, offsets, strict=False)
+                flat.as_strided(template.size(), template.stride(), offset)
+                for template, offset in zip(self._templates, offsets, strict=False)
             ]
-        self._addresses = [each.data_ptr() for each in self._views]
+        self._addresses = [view.data_ptr() for view in self._views]
         self._assigned_grads = {}
 
 

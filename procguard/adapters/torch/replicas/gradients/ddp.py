@@ -311,7 +311,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             is_due = not self.has_reduced()
         else:
             is_due = loop_of(self._manager).models.may_have_run_forward()
-        if is_due and any(each.grad is not None for each in self.module.parameters()):
+        if is_due and any(parameter.grad is not None for parameter in self.module.parameters()):
             self._finish_late()
 
     def _finish_late(self) -> None:
@@ -384,11 +384,11 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     def _bucket_bytes(self) -> float:
         if not self._spans_replica:
             return self._bucket_cap_bytes
-        total_bytes: int = sum(local(each).nbytes for each in self._averaged.tensors)
+        total_bytes: int = sum(local(tensor).nbytes for tensor in self._averaged.tensors)
         return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
 
     def _new_buckets(self) -> list[Bucket]:
-        parameters = sorted(self._averaged.tensors, key=lambda each: self._units.get(id(each), -1))
+        parameters = sorted(self._averaged.tensors, key=lambda parameter: self._units.get(id(parameter), -1))
         ranks = 1 if self._local_group is None else self._local_group.size()
         num_extras = num_extras_needed(self._finite, self._order, ranks)
         buckets = buckets_of(

@@ -15,7 +15,9 @@ class KeptGradients:
 
     def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._kept = [
-            (each, each.grad, internals.version_of(each.grad)) for each in parameters if each.grad is not None
+            (parameter, parameter.grad, internals.version_of(parameter.grad))
+            for parameter in parameters
+            if parameter.grad is not None
         ]
 
     def restore(self) -> None:

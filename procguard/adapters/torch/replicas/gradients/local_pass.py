@@ -69,7 +69,9 @@ class LocalPass:
         return versions != self._versions and len(set(map(sub, versions, self._versions))) > 1
 
     def _gradients(self) -> tuple[Sequence[int], list[torch.Tensor]]:
-        gradients = [gradient for each in self._parameters if (gradient := each.grad) is not None]
+        gradients = [gradient for parameter in self._parameters if (gradient := parameter.grad) is not None]
         if len(gradients) == len(self._parameters):
             return range(len(gradients)), gradients
-        return [index for index, each in enumerate(self._parameters) if each.grad is not None], gradients
+        return [
+            index for index, parameter in enumerate(self._parameters) if parameter.grad is not None
+        ], gradients

@@ -128,7 +128,7 @@ class FiniteCheck:
         may_clip = loop.script_may_repair and not self._has_missed_repair
         if not self.takes_norms or may_clip or loop.has_scaler:
             return isfinite(sum(summaries))
-        return all(each < self._norm_limit for each in summaries)
+        return all(summary < self._norm_limit for summary in summaries)
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""
@@ -176,8 +176,8 @@ class FiniteCheck:
         manager = self._manager
         if not self.awaits_repair:
             return
-        gradients = [each.grad for each in parameters if each.grad is not None]
-        if all(local(each).isfinite().all() for each in (*gradients, *parameters)):
+        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        if all(local(tensor).isfinite().all() for tensor in (*gradients, *parameters)):
             return
         self._unrepaired_step = self._step
         if self._sent_nonfinite_in == manager.steps_begun():

@@ -37,22 +37,22 @@ class Summarizer:
         key = tuple(indices)
         if plan := self._plans.get(key):
             try:
-                return [(each.indices, _summarize(each, gradients, as_norms)) for each in plan]
+                return [(group.indices, _summarize(group, gradients, as_norms)) for group in plan]
             except RuntimeError:  # a shape, dtype or layout has changed. Any other error recurs below
                 pass
         if len(self._plans) >= PLANS_MAX:
             self._plans.clear()
         plan = self._plans[key] = _plan(indices, gradients)
-        return [(each.indices, _summarize(each, gradients, as_norms)) for each in plan]
+        return [(group.indices, _summarize(group, gradients, as_norms)) for group in plan]
 
 
 def _plan(indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> list[_Group]:
     """PyTorch's ``foreach`` operators are loops on a CPU, so small tensors of one shape are joined there."""
-    require_dense({each.layout for each in gradients})
+    require_dense({gradient.layout for gradient in gradients})
     groups: dict[Any, list[int]] = {}
-    for position, each in enumerate(gradients):
-        is_joined = each.is_cpu and 0 < each.numel() <= JOINED_ELEMENTS_MAX
-        groups.setdefault((each.shape if is_joined else None, each.dtype), []).append(position)
+    for position, gradient in enumerate(gradients):
+        is_joined = gradient.is_cpu and 0 < gradient.numel() <= JOINED_ELEMENTS_MAX
+        groups.setdefault((gradient.shape if is_joined else None, gradient.dtype), []).append(position)
     return [
         _Group(found, [indices[i] for i in found], shape is not None) for (shape, _), found in groups.items()
     ]
@@ -68,7 +68,7 @@ def _summarize(group: _Group, gradients: Sequence[torch.Tensor], as_norms: bool)
         return _norms(group, tensors, 1, wide)
     if group.is_joined:
         return _rows(tensors).sum(1, dtype=wide)
-    return torch.stack([each.sum(dtype=wide) for each in tensors])
+    return torch.stack([tensor.sum(dtype=wide) for tensor in tensors])
 
 
 def _norms_without_overflow(group: _Group, tensors: list[torch.Tensor]) -> torch.Tensor:
@@ -83,7 +83,7 @@ def _norms_without_overflow(group: _Group, tensors: list[torch.Tensor]) -> torch
     # On other devices, reading the norms would be a host synchronization.
     if dtype == torch.float16 or (norms.is_cpu and inf not in norms.tolist()):
         return norms
-    nonempty = [each if each.numel() else each.new_zeros(1) for each in tensors]
+    nonempty = [tensor if tensor.numel() else tensor.new_zeros(1) for tensor in tensors]
     largest = _norms(group, nonempty, inf, None).to(norms.dtype)
     return torch.where(norms.isinf(), largest.clamp(min=overflow_limit(dtype)), norms)
 
@@ -95,8 +95,8 @@ def overflow_limit(dtype: torch.dtype) -> float:
 
 def total_norm(gradients: Iterable[torch.Tensor]) -> float:
     """Return the norm of all ``gradients`` together. Synchronizes with the device once per tensor."""
-    plain = (as_real(each.detach()) for each in gradients)
-    return hypot(*(torch.linalg.vector_norm(each, dtype=torch.float64).item() for each in plain))
+    plain = (as_real(gradient.detach()) for gradient in gradients)
+    return hypot(*(torch.linalg.vector_norm(tensor, dtype=torch.float64).item() for tensor in plain))
 
 
 def _norms(group: _Group, tensors: list[torch.Tensor], power: float, dtype: Any) -> torch.Tensor:

@@ -135,7 +135,7 @@ class Optimizer(torch.optim.Optimizer):
             return False
         if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
             return False
-        gradients = [each.grad for each in parameters_of(self) if each.requires_grad]
+        gradients = [parameter.grad for parameter in parameters_of(self) if parameter.requires_grad]
         return all(gradient is not None and not local(gradient).any() for gradient in gradients)
 
     def _misuse_message(self) -> str | None:
@@ -165,7 +165,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _divide_gradients(self, by: torch.Tensor) -> None:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for gradient in local_tensors([each.grad for each in parameters_of(self) if each.grad is not None]):
+        for gradient in local_tensors(
+            [parameter.grad for parameter in parameters_of(self) if parameter.grad is not None]
+        ):
             by_device.setdefault(gradient.device, []).append(gradient)
         with torch.no_grad():
             for device, gradients in by_device.items():

@@ -123,7 +123,7 @@ class Reduction:
         if not watched.isdisjoint(missing):
             return []
         watched |= missing  # the order has changed, so any of them may be the last
-        return [id(self._buckets[number].parameters[each]) for each in missing]
+        return [id(self._buckets[number].parameters[index]) for index in missing]
 
     def finish(self) -> None:
         """Reduce the remaining buckets, and make subsequent computation wait for all reductions."""
@@ -212,7 +212,7 @@ class Reduction:
     def _handle_nonfinite(self) -> None:
         if self._check is None:
             return
-        if self._check.on_read({key: each.tolist() for key, each in self._results(self._check).items()}):
+        if self._check.on_read({key: tensor.tolist() for key, tensor in self._results(self._check).items()}):
             self._scale = 0.0
             for bucket in self._buckets:
                 indices = range(len(bucket.parameters))
@@ -271,7 +271,7 @@ class Reduction:
         expects_exclusion = check is not None and check.expects_exclusion
         is_urgent = bool(wanted) or not self._can_postpone_sync or expects_exclusion
         if self._measures_order:
-            positions = [each.extras()[POSITION].real.float() for each in self._buckets]
+            positions = [bucket.extras()[POSITION].real.float() for bucket in self._buckets]
             wanted["positions"] = torch.stack(positions)
         if check is not None and check.exclusion_enabled:
             wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]

@@ -10,7 +10,9 @@ from procguard.adapters.torch import internals
 
 class RunningStatistics:
     def __init__(self, module: nn.Module) -> None:
-        self._norms = [each for each in module.modules() if isinstance(each, internals.NormBase)]
+        self._norms = [
+            submodule for submodule in module.modules() if isinstance(submodule, internals.NormBase)
+        ]
         self._averages: torch.Tensor | None = None
         self._last_finite = self._flat()
 

@@ -23,8 +23,8 @@ class StaleGradients:
         suspects = self._absent
         if parameters is not self._known:
             committed = set(map(id, self._known)).difference(map(id, self._absent))
-            suspects = [each for each in parameters if id(each) not in committed]
-        self._stale = {id(each): each for each in suspects if each.grad is not None}
+            suspects = [parameter for parameter in parameters if id(parameter) not in committed]
+        self._stale = {id(suspect): suspect for suspect in suspects if suspect.grad is not None}
         return self._stale.values()
 
     def on_gradients(self, keys: Iterable[int]) -> None:
@@ -34,7 +34,7 @@ class StaleGradients:
     def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
         self._known = parameters
         self._stale = {}
-        self._absent = [each for each in parameters if each.grad is None]
+        self._absent = [parameter for parameter in parameters if parameter.grad is None]
 
     def drop(self) -> None:
         """Reset the stale gradients. Call this before the step's first reduction finishes."""

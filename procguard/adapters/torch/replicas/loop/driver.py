@@ -114,7 +114,7 @@ class LoopDriver:
 
     def may_have_counter(self, epoch: int) -> bool:
         parts = self._manager.script_parts().values()
-        return epoch > 0 and may_be_epoch_counter([each.save() for each in parts], epoch)
+        return epoch > 0 and may_be_epoch_counter([part.save() for part in parts], epoch)
 
     def peer_has_finished(self, wait_s: float) -> bool:
         with self._peer_finished:

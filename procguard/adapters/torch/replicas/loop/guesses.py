@@ -110,8 +110,8 @@ class Guesses:
             )
 
     def on_commit_without_pass(self) -> None:
-        headers = [each.iter if isinstance(each, ast.For) else each.test for each in _running_loops()]
-        if headers and not self.reads and all(ast.unparse(each).startswith("range(") for each in headers):
+        headers = [loop.iter if isinstance(loop, ast.For) else loop.test for loop in _running_loops()]
+        if headers and not self.reads and all(ast.unparse(header).startswith("range(") for header in headers):
             self._assume("The script counts its steps with range()", "it is meant to train them all again")
 
     def on_rate_changed(self) -> None:
@@ -149,7 +149,7 @@ class Guesses:
             return
         self._has_checked_wrappers = True
         found = internals.referrers(iterator)
-        if tuples := [each for each in found if type(each) is tuple]:  # zip holds its iterators in one
+        if tuples := [value for value in found if type(value) is tuple]:  # zip holds its iterators in one
             found += internals.referrers(*tuples)
         wrappers = set(map(type, found))
         if cycle in wrappers:
@@ -185,12 +185,12 @@ def _only_logs(getter: str) -> bool:
         case _:
             return False
     nodes = [*ast.walk(call)][1:]
-    stores = any(isinstance(each, ast.NamedExpr) for each in nodes)
-    return not stores and any(isinstance(each, ast.Attribute) and each.attr == getter for each in nodes)
+    stores = any(isinstance(node, ast.NamedExpr) for node in nodes)
+    return not stores and any(isinstance(node, ast.Attribute) and node.attr == getter for node in nodes)
 
 
 def running_loop_lines() -> set[int]:
-    return {each.lineno for each in _running_loops()}
+    return {loop.lineno for loop in _running_loops()}
 
 
 def loop_start(outside: set[int]) -> LoopStart | None:
@@ -200,13 +200,13 @@ def loop_start(outside: set[int]) -> LoopStart | None:
     """
     (loops, names) = _epoch_loops()
     values = []
-    for loop in [each for each in loops if each is None or each.lineno not in outside]:
+    for loop in [loop for loop in loops if loop is None or loop.lineno not in outside]:
         if not isinstance(loop, ast.For) or _exits_at_position(loop, names) or _hides_loop(loop):
             return None
         target = loop.target.elts[-1] if isinstance(loop.target, ast.Tuple) else loop.target
-        value, *operands = [_value_of(ast.unparse(each), names) for each in (target, *ast.walk(loop.iter))]
+        value, *operands = [_value_of(ast.unparse(node), names) for node in (target, *ast.walk(loop.iter))]
         if type(value) is int and " - " not in ast.unparse(loop.iter):  # it may count the remaining epochs
-            values.append((value, max((each for each in operands if type(each) is int), default=0)))
+            values.append((value, max((operand for operand in operands if type(operand) is int), default=0)))
         elif not isinstance(loop.iter, (ast.List, ast.Tuple)):
             return None
     return LoopStart(*map(sum, zip(*values, strict=True))) if values else None
@@ -216,13 +216,13 @@ def _hides_loop(loop: ast.For) -> bool:
     """Return whether the loop over epochs may be on the running line, and look like one over batches."""
     frames = (statements for statements, _ in internals.script_statements())
     # Two parses of a file have different nodes.
-    running = next((each[0] for each in frames if any(one.lineno == loop.lineno for one in each)), loop)
+    running = next((frame[0] for frame in frames if any(one.lineno == loop.lineno for one in frame)), loop)
     is_one_line = isinstance(running, ast.For) and running.body[0].lineno == running.lineno
     return is_one_line or isinstance(getattr(running, "value", None), ast.ListComp)
 
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
-    return any(type(each) is int and abs(each - epoch) <= 1 for each in by_path(state).values())
+    return any(type(value) is int and abs(value - epoch) <= 1 for value in by_path(state).values())
 
 
 def schedule_counts_batches(length: int | None, batches: int | None, batches_per_step: int) -> bool:
@@ -232,7 +232,9 @@ def schedule_counts_batches(length: int | None, batches: int | None, batches_per
     # Scripts round up or down, for each epoch or in total. Some ignore accumulation.
     per_epoch = max(1, batches // batches_per_step), -(-batches // batches_per_step), batches
     surplus = length * batches_per_step % batches
-    return any(length % each == 0 for each in per_epoch) or min(surplus, batches - surplus) < batches_per_step
+    return (
+        any(length % count == 0 for count in per_epoch) or min(surplus, batches - surplus) < batches_per_step
+    )
 
 
 def next_call_is_loop() -> bool:
@@ -241,25 +243,31 @@ def next_call_is_loop() -> bool:
     Any other call must get a batch, as in ``next(iter(loader))`` or a loop that renews its iterator.
     """
     statements, _ = next(internals.script_statements(), ([], {}))
-    loop = next((each for each in statements if isinstance(each, (ast.For, ast.While))), None)
+    loop = next((statement for statement in statements if isinstance(statement, (ast.For, ast.While))), None)
     if loop is None or _calls(loop, "iter"):
         return False
     own = statements[0]
-    guarded = [each for each in statements if isinstance(each, ast.Try) and own in each.body]
-    caught = [ast.unparse(handler.type) for each in guarded for handler in each.handlers if handler.type]
-    return any(len(each.args) == 2 for each in _calls(loop, "next")) or any(
-        "StopIteration" in each for each in caught
+    guarded = [
+        statement for statement in statements if isinstance(statement, ast.Try) and own in statement.body
+    ]
+    caught = [
+        ast.unparse(handler.type) for statement in guarded for handler in statement.handlers if handler.type
+    ]
+    return any(len(call.args) == 2 for call in _calls(loop, "next")) or any(
+        "StopIteration" in names for names in caught
     )
 
 
 def _calls(node: ast.AST, name: str) -> list[ast.Call]:
-    return [each for each in ast.walk(node) if isinstance(each, ast.Call) and ast.unparse(each.func) == name]
+    return [
+        child for child in ast.walk(node) if isinstance(child, ast.Call) and ast.unparse(child.func) == name
+    ]
 
 
 def _running_loops() -> list[ast.For | ast.While]:
     """Return the loops of the innermost function that is running any, innermost first."""
     for statements, _ in internals.script_statements():
-        if loops := [each for each in statements if isinstance(each, (ast.For, ast.While))]:
+        if loops := [statement for statement in statements if isinstance(statement, (ast.For, ast.While))]:
             return loops
     return []
 
@@ -267,20 +275,20 @@ def _running_loops() -> list[ast.For | ast.While]:
 def _has_own_position(loop: ast.stmt | None) -> bool:
     """Return whether ``loop`` can end early, or increments a variable that it never resets."""
     nodes = [] if loop is None else list(ast.walk(loop))
-    reset = {ast.unparse(target) for each in nodes if isinstance(each, ast.Assign) for target in each.targets}
+    reset = {ast.unparse(target) for node in nodes if isinstance(node, ast.Assign) for target in node.targets}
     increments = [
-        each for each in nodes if isinstance(each, ast.AugAssign) and ast.unparse(each.value) == "1"
+        node for node in nodes if isinstance(node, ast.AugAssign) and ast.unparse(node.value) == "1"
     ]
-    handled = [each for node in nodes if isinstance(node, ast.ExceptHandler) for each in node.body]
-    return any(isinstance(each, (ast.Break, ast.Return)) and each not in handled for each in nodes) or any(
-        ast.unparse(each.target) not in reset for each in increments
+    handled = [statement for node in nodes if isinstance(node, ast.ExceptHandler) for statement in node.body]
+    return any(isinstance(node, (ast.Break, ast.Return)) and node not in handled for node in nodes) or any(
+        ast.unparse(increment.target) not in reset for increment in increments
     )
 
 
 def _epoch_loops() -> tuple[Sequence[ast.For | ast.While | None], Mapping[str, Any]]:
     """Return the innermost running loops that do not just take batches, and the variables in their scope."""
     for statements, names in internals.script_statements():
-        loops = [each for each in statements if isinstance(each, (ast.For, ast.While))]
+        loops = [statement for statement in statements if isinstance(statement, (ast.For, ast.While))]
         if loops and not _is_bounded_by_job(loops[0], names):
             running = statements[0]
             takes_batches = loops[0] is running or bool(_calls(getattr(running, "test", running), "next"))
@@ -306,11 +314,13 @@ def _exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> b
         isinstance(loop, ast.For) and "count(" not in ast.unparse(header)
     ):
         return False
-    tests = [each.value for each in ast.walk(loop) if isinstance(each, ast.Assign)]
-    for each in ast.walk(loop):
-        if isinstance(each, ast.If) and any(isinstance(end, (ast.Break, ast.Return)) for end in each.body):
-            tests += each.test.values if isinstance(each.test, ast.BoolOp) else [each.test]
-    return any(_compares_position(each, names) for each in tests)
+    tests = [node.value for node in ast.walk(loop) if isinstance(node, ast.Assign)]
+    for statement in ast.walk(loop):
+        if isinstance(statement, ast.If) and any(
+            isinstance(end, (ast.Break, ast.Return)) for end in statement.body
+        ):
+            tests += statement.test.values if isinstance(statement.test, ast.BoolOp) else [statement.test]
+    return any(_compares_position(test, names) for test in tests)
 
 
 def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
@@ -325,4 +335,4 @@ def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
 
 def _value_of(dotted_name: str, names: Mapping[str, Any]) -> Any:
     first, *path = dotted_name.split(".")
-    return reduce(lambda each, name: getattr(each, "__dict__", {}).get(name), path, names.get(first))
+    return reduce(lambda owner, name: getattr(owner, "__dict__", {}).get(name), path, names.get(first))

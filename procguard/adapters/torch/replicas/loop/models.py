@@ -55,7 +55,9 @@ class Models:
         """Return the trained parameters that have a gradient, but belong to no wrapper."""
         for model in _alive(self._wrappers):
             parameters = model._averaged.others(parameters)
-        return [each for each in parameters if each.grad is not None and each.requires_grad]
+        return [
+            parameter for parameter in parameters if parameter.grad is not None and parameter.requires_grad
+        ]
 
     def may_have_run_forward(self) -> bool:
         """Return whether autograd has recorded anything since the last step, through any method or hook."""
@@ -63,19 +65,19 @@ class Models:
         return bool(_alive(self._wrappers)) and internals.autograd_nodes_created() != before
 
     def are_saved_for_backward(self) -> bool:
-        parameters = (each for model in _alive(self._wrappers) for each in model.parameters())
+        parameters = (parameter for model in _alive(self._wrappers) for parameter in model.parameters())
         return any(map(internals.is_saved_for_backward, parameters))
 
     def norms(self) -> list[float]:
         """Return this rank's own gradient norms, by parameter. Empty if it has contributed no gradients."""
         found = _alive(self._norms)
-        if not any(each.has_values for each in found):
+        if not any(norms.has_values for norms in found):
             return []
-        return list(chain.from_iterable([each.values() for each in found]))
+        return list(chain.from_iterable([norms.values() for norms in found]))
 
     def forget_norms(self) -> None:
-        for each in _alive(self._norms):
-            each.clear()
+        for norms in _alive(self._norms):
+            norms.clear()
 
     def _check(self) -> None:
         for model in _alive(self._wrappers):

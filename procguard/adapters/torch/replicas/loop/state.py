@@ -140,6 +140,6 @@ def begin_step_after_backward(manager: Any) -> None:
     manager.start_quorum()
     if not (manager.has_healed() and manager.is_participating()):
         return
-    members = [(each.replica_id, each.incarnation) for each in manager.members()]
+    members = [(member.replica_id, member.incarnation) for member in manager.members()]
     if loop_of(manager).position.on_late_heal(manager.current_step(), members):
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))

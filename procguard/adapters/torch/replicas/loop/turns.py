@@ -31,14 +31,14 @@ class OptimizerTurns:
         """Register ``optimizer``, replacing any earlier optimizer that shares parameters with it."""
         own = set(parameters_of(optimizer))
         alive = [each for reference in self._optimizers if (each := reference()) is not None]
-        self._optimizers = [ref(each) for each in alive if own.isdisjoint(parameters_of(each))]
+        self._optimizers = [ref(other) for other in alive if own.isdisjoint(parameters_of(other))]
         self._optimizers.append(ref(optimizer))
 
     def check(self, manager: Any, optimizer: Any, device: Any) -> None:
         """Fail the step unless all replicas are about to step the same optimizer."""
         if len(self._optimizers) < 2 or manager.errored() is not None or manager.num_participants() < 1:
             return
-        index = next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1)
+        index = next((i for i, reference in enumerate(self._optimizers) if reference() is optimizer), -1)
         turn = index % DISTINCT_TURNS_MAX
         counts = torch.zeros(DISTINCT_TURNS_MAX, device=device)
         counts[turn] = 1

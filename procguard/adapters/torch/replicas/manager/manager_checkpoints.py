@@ -145,13 +145,13 @@ class ManagerCheckpoints:
     def _save_if_only_copy(self) -> None:
         """Request one checkpoint when a failure has left this replica alone with the state."""
         if len(members := self._manager.members()) > 1:
-            self._last_peers = {each.incarnation for each in members}
+            self._last_peers = {member.incarnation for member in members}
             return
         # A peer that leaves gracefully writes its own checkpoint, and a slow one still has its state.
         has_lost_peer = self._last_peers and any(
-            each.incarnation in self._last_peers
-            and (not each.left_in_good_order or each.cause.leave_reason is LeaveReason.FAILED)
-            for each in self._manager.failures()
+            failure.incarnation in self._last_peers
+            and (not failure.left_in_good_order or failure.cause.leave_reason is LeaveReason.FAILED)
+            for failure in self._manager.failures()
         )
         if has_lost_peer or self._unreported_step:  # a restarted replica does not know its former peers
             self._last_peers = set()
@@ -240,15 +240,15 @@ def _job_of(options: ManagerOptions) -> Job:
     if options.keys and is_job_key(options.keys) and options.keys.name != SINGLE_NODE:  # started by hand
         return Job(f"job {options.job_id!r}", (options.keys.name,))
     places = _addresses(options.lighthouse.host)
-    if any(_is_loopback(each) for each in places):
-        places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}
+    if any(_is_loopback(place) for place in places):
+        places = {address for address in _addresses(socket.gethostname()) if not _is_loopback(address)}
     name = f"job {options.job_id!r} of the lighthouse on port {options.lighthouse.port}"
     return Job(name, tuple(sorted(places)))
 
 
 def _addresses(host: str) -> set[str]:
     with suppress(OSError):
-        return {host, *(str(each[4][0]) for each in socket.getaddrinfo(host, None))}
+        return {host, *(str(info[4][0]) for info in socket.getaddrinfo(host, None))}
     return {host}
 
 

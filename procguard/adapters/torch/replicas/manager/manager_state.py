@@ -163,10 +163,10 @@ class ManagerState:
     def _sample_weights(self) -> list[bytes]:
         groups = self.model.optimizer.param_groups
         return [
-            first_bytes(local(each))
+            first_bytes(local(parameter))
             for group in groups
-            for each in group["params"]
-            if each.requires_grad and not is_lazy(each)
+            for parameter in group["params"]
+            if parameter.requires_grad and not is_lazy(parameter)
         ]
 
     def _checkpoint_name(self, key: str) -> str:

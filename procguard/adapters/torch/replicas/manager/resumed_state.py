@@ -98,7 +98,7 @@ class ResumedState:
 
     def _digest_weights(self) -> dict[str, bytes]:
         """Read all of each parameter, because a write through ``.data`` leaves no other trace."""
-        dense = {name: each for name, each in self._parameters.items() if is_dense(each)}
+        dense = {name: parameter for name, parameter in self._parameters.items() if is_dense(parameter)}
         return dict(zip(dense, digests(list(dense.values())), strict=True))
 
     def _restore_weights(self) -> None:
@@ -113,13 +113,18 @@ class ResumedState:
             self._weights = self._digest_weights()
 
     def _copy_registered_state(self) -> dict[str, Any]:
-        return {key: transform(each.save(), _host_copy) for key, each in self._get_registered_state().items()}
+        return {
+            key: transform(registered.save(), _host_copy)
+            for key, registered in self._get_registered_state().items()
+        }
 
     def _copy_groups(self) -> list[dict[str, Any]]:
-        return [copy_hyperparameters(group) for each in self._optimizers for group in each.param_groups]
+        return [
+            copy_hyperparameters(group) for optimizer in self._optimizers for group in optimizer.param_groups
+        ]
 
     def _restore_groups(self, copies: list[dict[str, Any]]) -> None:
-        groups = [group for each in self._optimizers for group in each.param_groups]
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         for group, values in zip(groups, copies, strict=False):
             restore_hyperparameters(group, values)
 
@@ -134,7 +139,7 @@ def clone_state(state: Any) -> Any:
 
 def clone_values(values: dict[str, Any]) -> dict[str, Any]:
     """Like ``clone_state``, but fast for the mostly flat dicts that are copied in every step."""
-    return {key: each if type(each) in _SCALARS else clone_state(each) for key, each in values.items()}
+    return {key: value if type(value) in _SCALARS else clone_state(value) for key, value in values.items()}
 
 
 def copy_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:

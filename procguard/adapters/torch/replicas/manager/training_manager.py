@@ -174,7 +174,9 @@ class TrainingManager(Manager):
 
     def script_parts(self) -> dict[str, StateFns]:
         """Return the save and load functions that the user's script has registered, by key."""
-        return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
+        return {
+            key: registered for key, registered in self._state.registered.items() if key not in self.own_parts
+        }
 
     def may_have_counter(self, epoch: int) -> bool:
         """Guess whether the script saves an epoch counter, by looking for an int within 1 of ``epoch``."""
@@ -186,7 +188,11 @@ class TrainingManager(Manager):
 
     def _on_peer_exit(self, notice: Notice) -> None:
         quorum = self._round.quorum if self._round else None
-        stopping = [each.replica_id for each in quorum.participants if each.stops] if quorum else []
+        stopping = (
+            [participant.replica_id for participant in quorum.participants if participant.stops]
+            if quorum
+            else []
+        )
         # The ranks of a replica receive a notification at different times, so they could not end together.
         if notice.has_finished and notice.replica_id not in stopping and not self._machine.is_grouped:
             self._driver.on_peer_finished(notice.step)

@@ -206,9 +206,9 @@ class GradientChecker:
                 factor = step.outlier.factor if step.outlier else 0.0
                 offer = _Offer([*step.identity, step.attempts], step.batch_number, factor, length)
         rows = self._gather(offer)
-        if rows is None or not all(each and each[0] == rows[0][0][0] for row in rows for each in row):
+        if rows is None or not all(offer and offer[0] == rows[0][0][0] for row in rows for offer in row):
             return False
-        offers = [[_Offer(*each) for each in row] for row in rows]
+        offers = [[_Offer(*fields) for fields in row] for row in rows]
         own = manager.participating_rank()
         if own is None or step is None:  # a spare only takes part in the exchanges
             step = self._step = _Step(Recording(), [], None, offers[0][0].identity[-1])
@@ -282,7 +282,9 @@ class GradientChecker:
         manager = self._manager
         step = self._step
         norm = hypot(*self._norms or ())
-        applied = total_norm(local(each.grad) for each in self._model.parameters() if each.grad is not None)
+        applied = total_norm(
+            local(parameter.grad) for parameter in self._model.parameters() if parameter.grad is not None
+        )
         contributors = manager.num_participants() * self._ranks
         if reason := self._rejections.obstacle(norm, applied, self._state.usual_norm, contributors):
             self._unchecked_because = f"{obstacle}, and not discarded, because {reason}"
@@ -309,7 +311,7 @@ class GradientChecker:
     @property
     def _all_check(self) -> bool:
         members = self._manager.members()
-        return all(self._description in Description.from_participant(each).lines for each in members)
+        return all(self._description in Description.from_participant(member).lines for member in members)
 
     def _obstacle(self, outlier: Outlier) -> str:
         """Return why the step cannot be repeated, or an empty string."""
@@ -336,7 +338,7 @@ class GradientChecker:
         norms = self._norms
         assert step is not None
         earlier = swap.expected if swap else step.results
-        distances = [distance(norms, each) for each in earlier if norms and each]
+        distances = [distance(norms, other) for other in earlier if norms and other]
         is_outlier = outlier is not None and self._discards < DISCARDS_MAX
         if self._is_audited and not swap and max(distances, default=0.0) > rules.AUDITED:
             self._doubtful_until = self._number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
@@ -438,7 +440,7 @@ class GradientChecker:
 
     def _gather(self, value: Any) -> list[list[Any]] | None:
         rows = gather_bytes(self._manager, self._rank, self._ranks, msgpack.encode(value))
-        return rows and [[msgpack.decode(each) if each else None for each in row] for row in rows]
+        return rows and [[msgpack.decode(encoded) if encoded else None for encoded in row] for row in rows]
 
     def _describe(self, outlier: Outlier, recording: Recording | None = None) -> str:
         samples = listed_samples((recording or self._recorder.current).samples)
@@ -450,9 +452,9 @@ class GradientChecker:
 
 def _pair(offers: list[list[_Offer]]) -> tuple[int, int] | None:
     """Return the replica with the largest outlier and a peer, if they can swap their recordings."""
-    factors = [max(each.factor for each in row) for row in offers]
+    factors = [max(offer.factor for offer in row) for row in offers]
     suspect = factors.index(max(factors))
-    able = [i for i, row in enumerate(offers) if sum(each.length for each in row) <= SWAP_BYTES_MAX]
+    able = [i for i, row in enumerate(offers) if sum(offer.length for offer in row) <= SWAP_BYTES_MAX]
     if not factors[suspect] or suspect not in able or len(able) == 1:
         return None
-    return suspect, min((each for each in able if each != suspect), key=factors.__getitem__)
+    return suspect, min((replica for replica in able if replica != suspect), key=factors.__getitem__)

@@ -113,7 +113,7 @@ class NormHistory:
         logs = [log(row[index]) for row in self._rows if row[index]]
         if len(logs) < STEPS_MIN or log(norm / JUMP) < (middle := median(logs)):
             return 0.0
-        spread = 1.4826 * median([abs(each - middle) for each in logs])
+        spread = 1.4826 * median([abs(log - middle) for log in logs])
         return (log(norm) - middle) / max(spread, SPREAD_MIN)
 
 
@@ -194,7 +194,7 @@ class ReportLimit:
 
 def _shape(norms: Norms) -> Norms:
     total = hypot(*norms)
-    return [each / total for each in norms]
+    return [norm / total for norm in norms]
 
 
 def distance(one: Norms, other: Norms) -> float:

@@ -52,7 +52,9 @@ class Recording:
 
     def encoded(self, extra: Any) -> Encoded | None:
         """Serialize for a peer, or return None if a batch holds a value that cannot be sent."""
-        plain = {key: each.data if isinstance(each, UserDict) else each for key, each in self.batches.items()}
+        plain = {
+            key: batch.data if isinstance(batch, UserDict) else batch for key, batch in self.batches.items()
+        }
         try:
             return encode([self.generators, to_plain(plain), extra]) if self.is_on_host else None
         except (UnsupportedState, CheckpointError):
@@ -66,7 +68,7 @@ class Recording:
             stream.readinto(view)
 
         generators, plain, extra = decode(read_into, len(content), len(content))
-        by_loader = {key.split()[0]: each for key, each in self.batches.items()}
+        by_loader = {key.split()[0]: batch for key, batch in self.batches.items()}
         own = {key: by_loader.get(key.split()[0]) for key in plain}
         batches = from_plain(plain, lambda: own)
         for key, template in own.items():
@@ -192,7 +194,7 @@ def _copied(value: Any, keep: Callable[[torch.Tensor], torch.Tensor], depth: int
         return value.copy()
     try:
         if type(value) is list or (isinstance(value, tuple) and not getattr(value, "__dict__", None)):
-            copies = [_copied(each, keep, depth + 1) for each in value]
+            copies = [_copied(item, keep, depth + 1) for item in value]
             return tuple.__new__(type(value), copies) if isinstance(value, tuple) else copies
         result = copy.copy(value)
         is_record = dataclasses.is_dataclass(value) and hasattr(value, "__dict__")

@@ -54,7 +54,7 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
     """
     if suspect not in results or peer not in results:
         return Decision(Action.REPEAT)
-    differing = {each for each, result in results.items() if result.nearest > min(limit, REPRODUCED)}
+    differing = {replica for replica, result in results.items() if result.nearest > min(limit, REPRODUCED)}
     if not differing:
         return Decision(Action.COMMIT)
     # A peer that has been wrong since its start does not recognize its own outliers.
@@ -68,17 +68,19 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
 
 def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> Decision:
     """Decide after every replica has computed its own samples again, in attempt number ``attempts``."""
-    differing = {each: result for each, result in results.items() if result.farthest > limit}
-    unconfirmed = {each for each, one in differing.items() if CONTROL_MARGIN * one.nearest > one.farthest}
+    differing = {replica: result for replica, result in results.items() if result.farthest > limit}
+    unconfirmed = {
+        replica for replica, one in differing.items() if CONTROL_MARGIN * one.nearest > one.farthest
+    }
     if unconfirmed and attempts < ATTEMPTS_MAX:
         return Decision(Action.REPEAT)
-    failing = differing.keys() | {each for each, one in results.items() if one.has_failed_audit}
+    failing = differing.keys() | {replica for replica, one in results.items() if one.has_failed_audit}
     is_common = limit == AUDITED and len(failing) > max(1, len(results) / 2)
     if differing and is_common and not any(one.is_outlier for one in differing.values()):
         return Decision(Action.COMMIT, is_reproducible=False)  # as with a coin that the script flips
-    control = max([one.farthest for each, one in results.items() if each not in differing], default=1.0)
-    erratic = {each for each in unconfirmed if CONTROL_MARGIN * control <= differing[each].nearest}
+    control = max([one.farthest for replica, one in results.items() if replica not in differing], default=1.0)
+    erratic = {replica for replica in unconfirmed if CONTROL_MARGIN * control <= differing[replica].nearest}
     blamed = tuple(sorted((differing.keys() - unconfirmed) | erratic))
-    if erratic or any(differing[each].is_outlier for each in unconfirmed):
+    if erratic or any(differing[replica].is_outlier for replica in unconfirmed):
         return Decision(Action.DISCARD, blamed)
     return Decision(Action.COMMIT, blamed, is_reproducible=not unconfirmed)

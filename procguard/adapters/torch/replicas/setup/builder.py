@@ -106,7 +106,7 @@ class ReplicaBuilder:
 
     def broadcast(self, model: nn.Module) -> None:
         """Copy rank 0's unsharded parameters to all ranks. If none is sharded, copy the buffers too."""
-        is_sharded = any(is_dtensor(each) for each in model.parameters())
+        is_sharded = any(is_dtensor(parameter) for parameter in model.parameters())
         for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
             if self.ranks > 1 and not is_dtensor(tensor):
                 dense = tensor.detach().contiguous()

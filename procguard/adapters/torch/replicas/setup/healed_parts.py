@@ -35,7 +35,7 @@ def register_parts(
         key = "optimizer" if number == 1 else f"optimizer {number}"
         save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))
         manager.register_plain_part(key, partial(_load_optimizer, optimizer, parameters), save)
-        own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+        own = {id(parameter): parameter for group in optimizer.param_groups for parameter in group["params"]}
         if seen.isdisjoint(own):
             covered.append(key)
             named.append(optimizer)
@@ -75,8 +75,10 @@ def _optimizer_state(
     """Return the optimizer's state dict, plus the groups added after ``prepare()``, as parameter indices."""
     state: dict[str, Any] = optimizer.state_dict()
     if added := optimizer.param_groups[num_initial_groups:]:
-        indices = {id(each): index for index, each in enumerate(parameters)}
-        state[ADDED_GROUPS_KEY] = [[indices.get(id(each)) for each in group["params"]] for group in added]
+        indices = {id(parameter): index for index, parameter in enumerate(parameters)}
+        state[ADDED_GROUPS_KEY] = [
+            [indices.get(id(parameter)) for parameter in group["params"]] for group in added
+        ]
     return state
 
 

@@ -54,14 +54,14 @@ class SetupOptions:
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> SetupOptions:
         """Sort a front end's keyword arguments. Raises ``UsageError`` for an unknown name."""
-        of_checkpoints = [each.name for each in fields(CheckpointOptions)]
+        of_checkpoints = [option.name for option in fields(CheckpointOptions)]
         known = [*inspect.signature(Manager).parameters, *of_checkpoints, *DataOptions.__annotations__]
         known += GRADIENT_CHECKS
         for name in sorted(arguments.keys() - known):
             guesses = " or ".join(get_close_matches(name, known))
             raise UsageError(f"{name!r} is not an option; use {guesses or 'an argument of prepare()'}")
         others = dict(arguments)
-        own = {each.name: others.pop(each.name) for each in fields(cls) if each.name in others}
+        own = {option.name: others.pop(option.name) for option in fields(cls) if option.name in others}
         data = {name: others.pop(name) for name in DataOptions.__annotations__ if name in others}
         return cls(**own, data=cast(DataOptions, data), others=others)
 
@@ -71,8 +71,8 @@ class SetupOptions:
 
     def manager_arguments(self) -> dict[str, Any]:
         return self.others | {
-            name: each
-            for name, each in vars(self).items()
+            name: value
+            for name, value in vars(self).items()
             if name not in ("data", "others", *GRADIENT_CHECKS)
         }
 

@@ -143,12 +143,14 @@ def prepare(
         torch.cuda.set_device(device)
     builder.connect_ranks(device)
     optimized = set(map(id, parameters_of(*optimizers)))
-    trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
-    layouts = [builder.detect_parallelism(each) for each in trained]
+    trained = [
+        module for module in models if len(models) == 1 or optimized & set(map(id, module.parameters()))
+    ]
+    layouts = [builder.detect_parallelism(module) for module in trained]
     if len({layout[:2] for layout in layouts}) > 1:
         raise UsageError("the models need different batches on the same rank; give them the same parallelism")
-    for each in models:
-        builder.broadcast(each)
+    for module in models:
+        builder.broadcast(module)
     manager = builder.join(device, *with_plain_values(load, save), ["model.buffers"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
@@ -160,10 +162,12 @@ def prepare(
         # models in the same order.
         wrap = partial(PreparedModel, overlaps=len(trained) == 1, duplicates=duplicates)
         wrapped = {
-            id(each): wrap(manager, each, layout.local_group, sampler)
-            for each, layout in zip(trained, layouts, strict=True)
+            id(module): wrap(manager, module, layout.local_group, sampler)
+            for module, layout in zip(trained, layouts, strict=True)
         }
-        managed = [each for each, interval in schedulers if each is not None and interval != "manual"]
+        managed = [
+            schedule for schedule, interval in schedulers if schedule is not None and interval != "manual"
+        ]
         discovered = DiscoveredState(manager, optimizers, managed)
         shared = PreparedStep(manager, [*wrapped.values()], optimizers, sampler, discovered, duplicates)
         committing = _wrap_optimizers(manager, optimizers, schedulers, shared)
@@ -175,7 +179,7 @@ def prepare(
         builder.keep_resumed_state(manager, optimizers, manager.script_parts)
         if manager.current_step():
             discovered.resumed()
-        results = [wrapped.get(id(each), each) for each in models]
+        results = [wrapped.get(id(module), module) for module in models]
         return manager, _like(model, results), _like(optimizer, committing), elastic
     except BaseException:
         manager.shutdown(wait=False)
@@ -200,8 +204,10 @@ def _schedulers_for(
             "scheduler_interval='epoch' requires a loader; pass one, or step the scheduler yourself"
         )
     found: list[tuple[SchedulerLike | None, str]] = [(None, interval)] * len(optimizers)
-    for scheduler in [each for each in _as_list(given) if each is not None]:
-        own = [i for i, each in enumerate(optimizers) if each is getattr(scheduler, "optimizer", None)]
+    for scheduler in [item for item in _as_list(given) if item is not None]:
+        own = [
+            i for i, candidate in enumerate(optimizers) if candidate is getattr(scheduler, "optimizer", None)
+        ]
         index = own[0] if own else 0 if len(optimizers) == 1 else None
         if index is None or found[index][0] is not None:
             raise UsageError(
@@ -228,11 +234,13 @@ def _wrap_optimizers(
 
 
 def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
-    are_modules = models and all(isinstance(each, nn.Module) for each in models)
-    are_optimizers = optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    are_modules = models and all(isinstance(model, nn.Module) for model in models)
+    are_optimizers = optimizers and all(
+        isinstance(optimizer, torch.optim.Optimizer) for optimizer in optimizers
+    )
     if not (are_modules and are_optimizers):
         kinds = [
-            ", ".join(type(each).__name__ for each in given) or "nothing" for given in (models, optimizers)
+            ", ".join(type(item).__name__ for item in given) or "nothing" for given in (models, optimizers)
         ]
         raise UsageError(
             f"prepare() expects a module and an optimizer, or lists of them, got {kinds[0]} and {kinds[1]}; "
@@ -240,13 +248,13 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
         )
     if len(set(map(id, models + optimizers))) < len(models + optimizers):
         raise UsageError("a model or optimizer was passed to prepare() twice; list each one once")
-    if any(hasattr(each, "consolidate_state_dict") for each in optimizers):
+    if any(hasattr(optimizer, "consolidate_state_dict") for optimizer in optimizers):
         raise UsageError(
             "ZeroRedundancyOptimizer is not supported; shard the optimizer state with fully_shard"
         )
     reshard(model := nn.ModuleList(models))
-    is_wrapped = any(isinstance(each, Optimizer) for each in optimizers)
-    if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
+    is_wrapped = any(isinstance(optimizer, Optimizer) for optimizer in optimizers)
+    if is_wrapped or any(wrapper_of(parameter) is not None for parameter in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
     known = {id(parameter) for parameter in model.parameters()}
     for parameter in parameters_of(*optimizers):

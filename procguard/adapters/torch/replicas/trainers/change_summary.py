@@ -36,4 +36,4 @@ def summarize(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -
     if not (depth and isinstance(value, (dict, list, tuple, set))):
         return type(value)
     items = islice(value.values() if isinstance(value, dict) else value, SAMPLED_ITEMS)
-    return len(value), [summarize(each, ignored, depth - 1) for each in items]
+    return len(value), [summarize(item, ignored, depth - 1) for item in items]

@@ -30,7 +30,7 @@ class DuplicateData:
 
     def record_inputs(self, inputs: Any) -> None:
         if self._is_check_step():
-            self._inputs += [_fingerprint(each) for each in internals.tree_leaves(inputs) if _is_dense(each)]
+            self._inputs += [_fingerprint(leaf) for leaf in internals.tree_leaves(inputs) if _is_dense(leaf)]
 
     def record_gradient(self, gradient: torch.Tensor | None) -> bool:
         """Record a local gradient, before it is averaged. Returns whether this step needs the others too."""
@@ -45,7 +45,7 @@ class DuplicateData:
             return
         own = [_total(self._inputs), _total(self._gradients)]
         extremes = torch.tensor(
-            [own, [-each for each in own]], dtype=torch.float64, device=loop_of(manager).device
+            [own, [-value for value in own]], dtype=torch.float64, device=loop_of(manager).device
         )
         manager.allreduce(extremes, "max").wait()
         is_same = any(high and high == -low for high, low in extremes.T.tolist())
@@ -82,4 +82,4 @@ def _fingerprint(tensor: Any) -> torch.Tensor:
 
 
 def _total(fingerprints: Iterable[torch.Tensor]) -> float:
-    return sum(float(each.nan_to_num(0.0, 0.0, 0.0)) for each in fingerprints)
+    return sum(float(fingerprint.nan_to_num(0.0, 0.0, 0.0)) for fingerprint in fingerprints)

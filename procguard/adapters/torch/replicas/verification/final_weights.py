@@ -50,12 +50,12 @@ class FinalWeights:
     """Compares the parameters of ``optimizers`` across replicas."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
-        self._names = {id(each): name for name, each in model.named_parameters()}
-        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
+        self._names = {id(parameter): name for name, parameter in model.named_parameters()}
+        self._optimizers = [getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers]
         """The underlying PyTorch optimizers. Accelerate passes them in wrappers."""
         self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
-        self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
-        self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
+        self._hooks = [optimizer.register_step_post_hook(self._record) for optimizer in self._optimizers]
+        self._hooks += [optimizer.register_step_pre_hook(self._calibrate) for optimizer in self._optimizers]
         self._usual_change = (0, 0.0)
         self._calibrations = 0
 
@@ -73,14 +73,14 @@ class FinalWeights:
     ) -> Differences | None:
         """Return the names that diverged and those that differ by rounding. None if the collective fails."""
         parameters = enumerate(parameters_of(*self._optimizers))
-        named = {self._names.get(id(each), f"parameter {i}"): each for i, each in parameters}
-        named = {name: each for name, each in named.items() if name_filter(name)}
+        named = {self._names.get(id(parameter), f"parameter {i}"): parameter for i, parameter in parameters}
+        named = {name: parameter for name, parameter in named.items() if name_filter(name)}
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
         if named and self._is_unchanged_since_training():
             index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
             phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
             basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
-            own = torch.stack([_sketch(each, basis) for each in named.values()])
+            own = torch.stack([_sketch(parameter, basis) for parameter in named.values()])
             sketches = torch.stack([own, -own])
         if (extremes := allreduce_max(sketches.clone())) is None:
             return None
@@ -88,24 +88,24 @@ class FinalWeights:
         norms = extremes[0, :, 2].tolist()
         errors = list[str]()
         rounding = list[str]()
-        for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
+        for (name, parameter), spread, norm in zip(named.items(), spreads, norms, strict=True):
             if spread > 0:
-                (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
+                (errors if spread > tolerance(parameter.dtype, steps) * norm else rounding).append(name)
         if not errors or replicas < 3:
             return Differences(errors, rounding)
         table = sketches.new_full((replicas, len(named), 3), -math.inf)
         table[replica_rank] = sketches[0]
         gathered = allreduce_max(table)
-        tolerances = [tolerance(each.dtype, steps) for each in named.values()]
+        tolerances = [tolerance(parameter.dtype, steps) for parameter in named.values()]
         return Differences(errors, rounding, () if gathered is None else outvoted_rows(gathered, tolerances))
 
     def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
         """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
         parameters = parameters_of(*self._optimizers)
         is_trained = attrgetter("requires_grad")
-        found = [next(filter(is_trained, each), None) for each in (parameters, reversed(parameters))]
-        ends = [local(each).detach() for each in found if each is not None]
-        values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
+        found = [next(filter(is_trained, ordered), None) for ordered in (parameters, reversed(parameters))]
+        ends = [local(parameter).detach() for parameter in found if parameter is not None]
+        values = [end.as_strided((min(SNAPSHOT_NUMEL, end.numel()),), (1,)).clone() for end in ends]
         return sum(map(internals.version_of, parameters)), values
 
     def _record(self, *arguments: object) -> None:
@@ -123,7 +123,9 @@ class FinalWeights:
         assert self._last_snapshot is not None
         (changes, before) = self._last_snapshot
         (present, now) = self._snapshot()
-        if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
+        if [(tensor.dtype, tensor.device) for tensor in before] != [
+            (tensor.dtype, tensor.device) for tensor in now
+        ]:
             return present - changes, math.inf
         moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
         return present - changes, float(sum(moved))

@@ -112,7 +112,7 @@ def _distance(one: Any, other: Any, steps: int) -> float:
     wide = torch.promote_types(one.dtype, torch.float32)
     if not torch.equal(one.isfinite(), other.isfinite()):
         return math.inf
-    one, other = (each.to(wide).nan_to_num(0.0, 0.0, 0.0) for each in (one, other))
+    one, other = (tensor.to(wide).nan_to_num(0.0, 0.0, 0.0) for tensor in (one, other))
     apart = float((one - other).norm())
     size = float(other.norm())
     return apart / (limit * size) if size else math.inf if apart else 0.0

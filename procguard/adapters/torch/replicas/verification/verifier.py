@@ -105,9 +105,9 @@ class Verifier:
 
     def before_load(self, current: Round) -> None:
         """Raise if a member has diverged permanently, and review a heal that follows a mismatch."""
-        for each in current.quorum.participants if current.quorum else ():
-            if has_diverged(each):
-                raise ReplicasDiverged(each.stop_reason)
+        for participant in current.quorum.participants if current.quorum else ():
+            if has_diverged(participant):
+                raise ReplicasDiverged(participant.stop_reason)
         divergence = current.plan.divergence if current.plan else None
         is_suspect = divergence is not None and self._manager.replica_id() in divergence.healing
         healed_at = current.state_sum.healed_at if current.state_sum else None

@@ -107,7 +107,7 @@ class DiscoveredState:
         """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""
         self._has_stepped = True
         self._needs_rollback = not committed
-        self._scaler_snapshots = [] if committed else [each.state_dict() for each in self._scalers]
+        self._scaler_snapshots = [] if committed else [scaler.state_dict() for scaler in self._scalers]
         if committed and self._pending_states:
             self._search()
             for name in [name for name in self._pending_states if not name.startswith("scaler")]:
@@ -129,7 +129,7 @@ class DiscoveredState:
 
     def use_scaler(self, scaler: Any) -> None:
         """Register the scaler. If its saved scale differs, this step's gradients are wrong, so discard it."""
-        if not any(each is scaler for each in self._scalers):
+        if not any(known is scaler for known in self._scalers):
             scale = scaler.get_scale()
             self._add_scaler(scaler)
             if scaler.get_scale() != scale and self._manager.is_in_step():
@@ -137,42 +137,46 @@ class DiscoveredState:
 
     def sync_plateau_schedulers(self) -> None:
         """Keep learning rates equal by broadcasting the first replica's ``ReduceLROnPlateau`` state."""
-        for name, each in sorted(self._live_schedulers()):
+        for name, scheduler in sorted(self._live_schedulers()):
             synced = self._synced_last_epochs.get(name, 0)
-            if not isinstance(each, ReduceLROnPlateau) or synced == each.last_epoch:
+            if not isinstance(scheduler, ReduceLROnPlateau) or synced == scheduler.last_epoch:
                 continue
-            self._synced_last_epochs[name] = each.last_epoch
-            groups = each.optimizer.param_groups
-            own = [float(getattr(each, field)) for field in PLATEAU_FIELDS] + [float(g["lr"]) for g in groups]
+            self._synced_last_epochs[name] = scheduler.last_epoch
+            groups = scheduler.optimizer.param_groups
+            own = [float(getattr(scheduler, field)) for field in PLATEAU_FIELDS] + [
+                float(g["lr"]) for g in groups
+            ]
             values = (self._manager.gather_between_steps(own) or [own])[0]
             if dist.is_initialized() and dist.get_world_size() > 1:
                 shared = torch.tensor(values, dtype=torch.float64, device=self._loop.device)
                 dist.broadcast(shared, 0)
                 values = shared.tolist()
             best, bad_epochs, cooldown, *rates = values
-            each.best = best
-            each.num_bad_epochs = int(bad_epochs)
-            each.cooldown_counter = int(cooldown)
+            scheduler.best = best
+            scheduler.num_bad_epochs = int(bad_epochs)
+            scheduler.cooldown_counter = int(cooldown)
             for group, rate in zip(groups, rates, strict=True):
                 restore_hyperparameters(group, {"lr": rate})
-            internals.set_last_lr(each, [clone_state(group["lr"]) for group in groups])
+            internals.set_last_lr(scheduler, [clone_state(group["lr"]) for group in groups])
 
     def _live_schedulers(self) -> list[tuple[str, Any]]:
         return list(self._schedulers.items()) if self._schedulers else []  # iterating is slow even if empty
 
     def _objects(self) -> dict[str, Any]:
-        return dict(self._schedulers) | {f"scaler {i}": each for i, each in enumerate(self._scalers, 1)}
+        return dict(self._schedulers) | {f"scaler {i}": scaler for i, scaler in enumerate(self._scalers, 1)}
 
     def _state(self) -> dict[str, Any]:
-        return self._pending_states | {name: each.state_dict() for name, each in self._objects().items()}
+        return self._pending_states | {
+            name: stateful.state_dict() for name, stateful in self._objects().items()
+        }
 
     def _load(self, state: dict[str, Any]) -> None:
         self.state_replaced()
         self._pending_states = dict(state)
         if not state.keys() <= self._objects().keys():
             self._search()
-        for name, each in self._objects().items():
-            self._load_pending(name, each)
+        for name, stateful in self._objects().items():
+            self._load_pending(name, stateful)
 
     def _load_pending(self, name: str, target: Any) -> bool:
         if name not in self._pending_states:
@@ -187,7 +191,7 @@ class DiscoveredState:
         self._load_pending(f"scaler {len(self._scalers)}", scaler)
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for each in self._optimizers for group in each.param_groups]
+        return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
     def _take_snapshot(self) -> _Snapshot:
         keeps_all = self._schedulers or self._pending_states
@@ -195,8 +199,8 @@ class DiscoveredState:
             copy_hyperparameters(group) if keeps_all else {"lr": clone_state(group.get("lr"))}
             for group in self._groups()
         ]
-        states = {name: clone_values(each.state_dict()) for name, each in self._live_schedulers()}
-        return _Snapshot(states, groups, [_last_epoch(each) for each in self._managed])
+        states = {name: clone_values(scheduler.state_dict()) for name, scheduler in self._live_schedulers()}
+        return _Snapshot(states, groups, [_last_epoch(scheduler) for scheduler in self._managed])
 
     def _restore_groups(self, mark: _Snapshot) -> None:
         for group, values in zip(self._groups(), mark.groups, strict=False):
@@ -204,13 +208,15 @@ class DiscoveredState:
 
     def _has_advanced(self, mark: _Snapshot) -> bool:
         return any(
-            name in mark.schedulers and _last_epoch(each) != mark.schedulers[name].get("last_epoch")
-            for name, each in self._live_schedulers()
+            name in mark.schedulers and _last_epoch(scheduler) != mark.schedulers[name].get("last_epoch")
+            for name, scheduler in self._live_schedulers()
         )
 
     def _may_have_new_scheduler(self) -> bool:
         mark = self._snapshot
-        if mark is None or mark.managed_last_epochs != [_last_epoch(each) for each in self._managed]:
+        if mark is None or mark.managed_last_epochs != [
+            _last_epoch(scheduler) for scheduler in self._managed
+        ]:
             return False
         if mark.schedulers.keys() != dict(self._live_schedulers()).keys():
             return True
@@ -229,15 +235,15 @@ class DiscoveredState:
 
     def _search(self) -> None:
         objects = _referrers([*self._optimizers, *self.wrappers])
-        for name, each in self._named([*filter(self.acts_on_optimizer, objects)]).items():
-            if self._schedulers.get(name) is not each and self._can_send(each):
-                self._schedulers[name] = each
+        for name, scheduler in self._named([*filter(self.acts_on_optimizer, objects)]).items():
+            if self._schedulers.get(name) is not scheduler and self._can_send(scheduler):
+                self._schedulers[name] = scheduler
                 if self._manager.has_checkpoints:
-                    self._manager.settings.add_scheduler(f"the {name}", each)
+                    self._manager.settings.add_scheduler(f"the {name}", scheduler)
                 self._unexplained_lr_changes = 0
                 self._search_threshold = 1
-                if self._load_pending(name, each) and self._snapshot is not None:
-                    self._snapshot.schedulers[name] = clone_state(each.state_dict())
+                if self._load_pending(name, scheduler) and self._snapshot is not None:
+                    self._snapshot.schedulers[name] = clone_state(scheduler.state_dict())
                     # The new scheduler's constructor reset the learning rates, so restore them.
                     self._restore_groups(self._snapshot)
         awaits_scaler = not self._scalers and "scaler 1" in self._pending_states
@@ -251,20 +257,24 @@ class DiscoveredState:
     def _optimizer_index(self, candidate: Any) -> int | None:
         target = getattr(candidate, "__dict__", {}).get("optimizer")
         target = getattr(target, "__dict__", {}).get("optim", target)  # unwrap ProcGuard's Optimizer
-        return next((index for index, each in enumerate(self._optimizers) if each is target), None)
+        return next((index for index, optimizer in enumerate(self._optimizers) if optimizer is target), None)
 
     def _named(self, schedulers: list[Any]) -> dict[str, Any]:
         """Key the schedulers by names that match across processes. Skip managed and nested schedulers."""
         inner = {
-            id(part) for each in (*schedulers, *self._managed) for part in internals.nested_schedulers(each)
+            id(part)
+            for scheduler in (*schedulers, *self._managed)
+            for part in internals.nested_schedulers(scheduler)
         }
         covered = inner | set(map(id, self._managed))
         named = {}
         counts = Counter[str]()
-        for each in sorted((each for each in schedulers if id(each) not in covered), key=_sort_key):
-            kind = f"{type(each).__name__} scheduler of optimizer {self._optimizer_index(each)}"
+        for outermost in sorted(
+            (scheduler for scheduler in schedulers if id(scheduler) not in covered), key=_sort_key
+        ):
+            kind = f"{type(outermost).__name__} scheduler of optimizer {self._optimizer_index(outermost)}"
             counts[kind] += 1
-            named[kind if counts[kind] == 1 else f"{kind} ({counts[kind]})"] = each
+            named[kind if counts[kind] == 1 else f"{kind} ({counts[kind]})"] = outermost
         return named
 
     def _can_send(self, scheduler: Any) -> bool:
@@ -284,9 +294,9 @@ class DiscoveredState:
 
 def _referrers(optimizers: Sequence[Any]) -> list[Any]:
     found = internals.referrers(*optimizers)
-    if attributes := [each for each in found if type(each) is dict and "optimizer" in each]:
+    if attributes := [referrer for referrer in found if type(referrer) is dict and "optimizer" in referrer]:
         found += internals.referrers(*attributes)
-    return list({id(each): each for each in found if _is_scheduler(type(each))}.values())
+    return list({id(referrer): referrer for referrer in found if _is_scheduler(type(referrer))}.values())
 
 
 def _is_scheduler(kind: type) -> bool:
@@ -298,13 +308,18 @@ def _enabled_scalers() -> list[Any]:
     kinds = [GradScaler]
     for kind in kinds:
         kinds += kind.__subclasses__()
-    return [each for each in internals.referrers(*kinds) if type(each) in kinds and each.is_enabled()]
+    return [
+        referrer
+        for referrer in internals.referrers(*kinds)
+        if type(referrer) in kinds and referrer.is_enabled()
+    ]
 
 
 def _sort_key(scheduler: Any) -> str:
     values = vars(scheduler)
     code = [
-        getattr(getattr(each, "__code__", None), "co_firstlineno", 0) for each in values.get("lr_lambdas", ())
+        getattr(getattr(function, "__code__", None), "co_firstlineno", 0)
+        for function in values.get("lr_lambdas", ())
     ]
     ignored = ("last_epoch", *PLATEAU_FIELDS)
     plain = {

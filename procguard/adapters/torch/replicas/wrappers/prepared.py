@@ -69,19 +69,19 @@ class PreparedModel(DistributedDataParallel):
         plain: dict[torch.dtype, list[torch.Tensor]] = {}
         gradients = []
         with torch.no_grad():
-            for each in self._averaged.tensors:
-                if type(each) is not nn.Parameter and is_dtensor(each):
-                    gradient = torch.zeros_like(each) if each.grad is None else each.grad
-                    gradients += [] if each.grad is None else [local(gradient)]
-                    by_layout.setdefault((each.device_mesh, each.placements), []).append(
+            for tensor in self._averaged.tensors:
+                if type(tensor) is not nn.Parameter and is_dtensor(tensor):
+                    gradient = torch.zeros_like(tensor) if tensor.grad is None else tensor.grad
+                    gradients += [] if tensor.grad is None else [local(gradient)]
+                    by_layout.setdefault((tensor.device_mesh, tensor.placements), []).append(
                         torch.linalg.vector_norm(gradient, norm_type, dtype=_wide(gradient.dtype))
                     )
-                elif (gradient := each.grad) is not None:
+                elif (gradient := tensor.grad) is not None:
                     gradients.append(gradient)
                     plain.setdefault(gradient.dtype, []).append(gradient)
             if not (plain or by_layout):
                 return torch.zeros((), device=self._averaged.tensors[0].device)
-            norms = [torch.stack(each).full_tensor() for each in by_layout.values()]
+            norms = [torch.stack(norms).full_tensor() for norms in by_layout.values()]
             for dtype, group in plain.items():
                 norms.append(torch.stack(internals.norms_of_all(group, norm_type, dtype=_wide(dtype))))
             total = torch.linalg.vector_norm(torch.cat(norms), norm_type)
@@ -184,7 +184,7 @@ class PreparedOptimizer(Optimizer):
 
     def _optimized_models(self) -> Collection[Any]:
         models = self._prepared_step.models
-        return models if len(models) == 1 else [each for each in models if each in self._ddp_wrappers()]
+        return models if len(models) == 1 else [model for model in models if model in self._ddp_wrappers()]
 
     def _commit(self) -> bool:
         return self._prepared_step.step(self, self._apply)
@@ -228,14 +228,18 @@ class PreparedOptimizer(Optimizer):
             )
         if len(models) > 1:  # a step need not use every model
             used = self._parameters_with_grad()
-            models = [each for each in models if len(each._averaged.others(used)) < len(used)]
+            models = [model for model in models if len(model._averaged.others(used)) < len(used)]
         if any(model.has_reduced() for model in models):
             unknown = loop_of(self.manager).models.not_averaged(parameters_of(self))
             return str(unknown_parameter_error(unknown[0])) if unknown else None
         return super()._misuse_message()
 
     def _parameters_with_grad(self) -> list[torch.Tensor]:
-        return [each for each in parameters_of(self) if each.grad is not None and each.requires_grad]
+        return [
+            parameter
+            for parameter in parameters_of(self)
+            if parameter.grad is not None and parameter.requires_grad
+        ]
 
 
 def unknown_parameter_error(parameter: torch.Tensor) -> UsageError:

@@ -136,9 +136,9 @@ class PreparedStep:
                 )
 
     def _warn_if_lr_decays_fast(self) -> bool:
-        for each in self.optimizers:
-            scheduler = each.scheduler
-            if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
+        for optimizer in self.optimizers:
+            scheduler = optimizer.scheduler
+            if optimizer.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
                 decays = scheduler.last_epoch // getattr(scheduler, "step_size", 1)
                 if scheduler.gamma < 1 and scheduler.gamma**decays < DECAY_WARNING_FACTOR:
                     _log.warning(

@@ -26,11 +26,16 @@ class Backup:
         optimizer = self._optimizer
         self._state = [(key, dict(values)) for key, values in optimizer.state.items()]
         self._groups = [dict(group) for group in optimizer.param_groups]
-        values = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
-        values += [each for _, state in self._state for each in state.values()]
-        tensors = local_tensors([each for each in values if isinstance(each, torch.Tensor)])
-        self._tensors = [each.detach() for each in tensors]
-        self._copies = [torch.empty_like(each) for each in self._tensors]
+        values = [
+            parameter
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.requires_grad
+        ]
+        values += [value for _, state in self._state for value in state.values()]
+        tensors = local_tensors([value for value in values if isinstance(value, torch.Tensor)])
+        self._tensors = [tensor.detach() for tensor in tensors]
+        self._copies = [torch.empty_like(tensor) for tensor in self._tensors]
         _copy(self._copies, self._tensors)
 
     def restore(self) -> None:

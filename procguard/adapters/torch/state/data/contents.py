@@ -34,16 +34,16 @@ SELECTED_ROWS = 16
 def checksums_of(batch: Any) -> list[int]:
     """Tensors on a device are left out, because reading them would wait for it."""
     leaves = list(islice(_leaves(batch), LEAVES_MAX))
-    arrays = [each for each in leaves if type(each) not in SCALARS]
+    arrays = [leaf for leaf in leaves if type(leaf) not in SCALARS]
     if leaves and not arrays:  # next to tensors, text is often a path, which may differ between nodes
         return [zlib.crc32(ascii(leaves).encode())]
     checksums = []
-    for each in arrays[:CHECKSUMS_MAX]:
-        if is_array(each) and not each.dtype.hasobject:
-            checksums.append(zlib.crc32(each.tobytes()))
-        elif isinstance(each, torch.Tensor) and each.is_cpu:
+    for array in arrays[:CHECKSUMS_MAX]:
+        if is_array(array) and not array.dtype.hasobject:
+            checksums.append(zlib.crc32(array.tobytes()))
+        elif isinstance(array, torch.Tensor) and array.is_cpu:
             with torch.no_grad():
-                plain = each.as_subclass(torch.Tensor) if each.layout is torch.strided else each
+                plain = array.as_subclass(torch.Tensor) if array.layout is torch.strided else array
             checksums += map(zlib.crc32, digests([plain] if is_dense(plain) else []))
     return checksums
 
@@ -64,8 +64,8 @@ def _leaves(value: Any, nesting: int = 0) -> Iterator[Any]:
         if not isinstance(value, (list, tuple)):
             named = value if isinstance(value, Mapping) else members_of(value)
             value = [named[key] for key in sorted(named, key=str)]  # the keys may have come from a set
-        for each in value:
-            yield from _leaves(each, nesting + 1)
+        for item in value:
+            yield from _leaves(item, nesting + 1)
 
 
 def index_as_text(index: Any) -> str:

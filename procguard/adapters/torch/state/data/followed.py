@@ -140,7 +140,7 @@ class FollowedLoader:
         state = batches.state
         assert batches.source is not None
         if is_ahead or not state.fetched:
-            self._random = {number: each for number, each in self._random.items() if number <= 0}
+            self._random = {number: state for number, state in self._random.items() if number <= 0}
             self._random[state.fetched] = rng.read_sources(self._generators)
         try:
             with self._position.fetching():

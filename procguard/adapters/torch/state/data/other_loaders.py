@@ -63,7 +63,7 @@ class OtherLoaders:
     def save(self, except_for: Collection[LoaderTracker]) -> OtherLoadersRecord:
         records: dict[str, list[LoaderRecord | None]] = {}
         for name in sorted(self._trackers.keys() | self._pending.keys()):
-            trackers = [each for each in self._trackers.get(name, ()) if each not in except_for]
+            trackers = [tracker for tracker in self._trackers.get(name, ()) if tracker not in except_for]
             # A training loader that begins its own pass looks like another loader until the loop reads it.
             trackers = [tracker for tracker in trackers if not tracker.was_carried_over]
             pending = self._pending.get(name, [])
@@ -76,7 +76,7 @@ class OtherLoaders:
     def load(self, record: OtherLoadersRecord) -> None:
         self._trackers = {}
         self._reused = set(record["reused"])
-        self._pending = {name: list(each) for name, each in record["loaders"].items()}
+        self._pending = {name: list(saved) for name, saved in record["loaders"].items()}
 
 
 def _record_of(tracker: LoaderTracker) -> LoaderRecord:

@@ -152,8 +152,10 @@ class DataPosition:
         stateful = None
         if loaders and all(map(is_stateful, loaders)):
             stateful = [
-                StatefulRecord(state=encoded(each.state_dict()), attributes=self._attributes_of(each).save())
-                for each in loaders
+                StatefulRecord(
+                    state=encoded(loader.state_dict()), attributes=self._attributes_of(loader).save()
+                )
+                for loader in loaders
             ]
         others = OtherLoadersRecord(loaders={}, reused=[])
         if self._others is not None:
@@ -210,7 +212,7 @@ class DataPosition:
         if self._others is not None:
             self._others.load(saved["others"])
         if not compares:
-            saved = {**saved, "loaders": [{**each, "first_batch": None} for each in saved["loaders"]]}
+            saved = {**saved, "loaders": [{**loader, "first_batch": None} for loader in saved["loaders"]]}
         records = saved["loaders"]
         for tracker in self._earlier:
             tracker.rewind()
@@ -229,7 +231,7 @@ class DataPosition:
         self._finish_replay(replay, saved, compares=compares)
         has_read_again = self.layers.is_custom and saved["stateful"] is None
         is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
-        if is_untracked or any(each["workers"] and each["workers"]["are_lost"] for each in records):
+        if is_untracked or any(record["workers"] and record["workers"]["are_lost"] for record in records):
             _log.warning(LOST_WORKERS, "the training loader")
         return iterator
 
@@ -254,7 +256,7 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
     latest = [] if is_one_shot else [record for record in saved["loaders"] if not record.get("has_ended")]
     for current in filter(None, (record["current_pass"] for record in latest)):
         own = new_pass(current["start"])
-        own["draws"] = {number: each for number, each in current["draws"].items() if not number}
+        own["draws"] = {number: draw for number, draw in current["draws"].items() if not number}
         own["skipped"] = own["placeholders"] = (
             batches if current["placeholders"] and not current.get("stream") else 0
         )

@@ -83,16 +83,16 @@ class ScriptLoaders:
 
     def add(self, loader: Any) -> None:
         """A loader that is added during an epoch is dropped at the end of that epoch."""
-        if not any(each.loader is loader for each in self.followed):
+        if not any(followed.loader is loader for followed in self.followed):
             self.followed.append(each := FollowedLoader(loader, self._generators, self._report_progress))
             intercept(loader, partial(self._begin_pass, each))
 
     def begin_epoch(self) -> None:
         self._permanent = len(self.followed)
         self._by_first_request = []
-        for each in self.followed:
-            each.trained = []
-            if (state := each.latest) is not None:
+        for followed in self.followed:
+            followed.trained = []
+            if (state := followed.latest) is not None:
                 state.number, state.offset, state.has_trained = 0, -state.fetched, False
 
     def end_epoch(self) -> None:
@@ -118,9 +118,9 @@ class ScriptLoaders:
         self._training = None
 
     def _drop_from(self, index: int) -> None:
-        for each in self.followed[index:]:
-            release(each.loader)
-            each.latest = None
+        for followed in self.followed[index:]:
+            release(followed.loader)
+            followed.latest = None
         self.followed = self.followed[:index]
         self._by_first_request = []
 
@@ -145,7 +145,10 @@ class ScriptLoaders:
             self._loop.pass_ended()
 
     def _leader(self) -> FollowedLoader | None:
-        return next((each for each in self._by_first_request if each.latest and each.latest.is_open), None)
+        return next(
+            (followed for followed in self._by_first_request if followed.latest and followed.latest.is_open),
+            None,
+        )
 
     def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
         if threading.get_ident() != self._thread:
@@ -167,7 +170,7 @@ class ScriptLoaders:
             # A loop that restarts its iterator in an ``except`` block could not skip an empty pass.
             state.number = previous.number
             state.offset = previous.offset + previous.fetched
-        elif owner.length and not state.is_inner and any(each.trained for each in self.followed):
+        elif owner.length and not state.is_inner and any(followed.trained for followed in self.followed):
             # One rank may only look at a batch. But a generator that cycles through a loader must end every
             # step, because the ranks' passes may end at different ones.
             state.is_evaluation = not is_called_by_generator(2)
@@ -231,15 +234,15 @@ class ScriptLoaders:
 
     def _is_partner_at_end(self, leading: Pass) -> bool:
         """Return whether ``zip`` is about to stop because of a shorter loader."""
-        for each in self.followed:
-            state = each.latest
+        for followed in self.followed:
+            state = followed.latest
             is_partner = state and state.number and state.serial > leading.serial and not state.is_inner
-            if state and is_partner and state.fetched == each.length:
+            if state and is_partner and state.fetched == followed.length:
                 return 0 <= leading.fetched - state.fetched <= 1
         return False
 
     def _mark_as_trained(self) -> None:
-        for state in filter(None, (each.latest for each in self.followed)):
+        for state in filter(None, (followed.latest for followed in self.followed)):
             batches = state.get_iterator()
             state.untrained = 0 if batches is None else len(batches.held)
 
@@ -250,7 +253,7 @@ class ScriptLoaders:
             return state is not None and (state.is_open or (self._was_left and not state.is_exhausted))
 
         return ScriptLoadersRecord(
-            loaders=[each.save(is_open=is_open(each.latest)) for each in self.followed],
+            loaders=[followed.save(is_open=is_open(followed.latest)) for followed in self.followed],
             leader=None if self._training is None else self.followed.index(self._training[0]),
             others=self._others.save(except_for=()),
             ranks=self._ranks,
@@ -287,7 +290,7 @@ class ScriptLoaders:
         """A job that ``trains`` no further may still read its loaders, as ``update_bn`` does."""
         saved = self.saved
         assert saved is not None
-        records = [(each, self._fitted(saved, index)) for index, each in enumerate(self.followed)]
+        records = [(followed, self._fitted(saved, index)) for index, followed in enumerate(self.followed)]
         with self._loop.returning(), rng.preserved(self._generators):
             if saved["ranks"] == self._ranks:
                 self._others.load(saved["others"])

@@ -40,8 +40,8 @@ class StreamLog:
     def save(self, batches: int, head: int) -> StreamRecord:
         """Return the record after ``batches`` batches, of which a resume delivers the first ``head``."""
         record = _fitted(self._settled, len(self._settled["batches"]))
-        for each in list(self._recent)[: max(0, batches - sum(record["batches"]))]:
-            self._add(record, *each)
+        for entry in list(self._recent)[: max(0, batches - sum(record["batches"]))]:
+            self._add(record, *entry)
         del record["head"][head:]
         return record
 
@@ -63,10 +63,13 @@ class StreamLog:
         progress = ReplayProgress(sum(saved["batches"]), report)
         while requests:
             replies |= ask(requests)
-            requests = {reader: each for reader, each in requests.items() if not replies[reader].is_done}
-            problem = max(each.problem for each in replies.values())
+            requests = {
+                reader: request for reader, request in requests.items() if not replies[reader].is_done
+            }
+            problem = max(reply.problem for reply in replies.values())
             progress.update(
-                sum(each.batches for each in replies.values()), problem and f". The stream's state {problem}"
+                sum(reply.batches for reply in replies.values()),
+                problem and f". The stream's state {problem}",
             )
         head = [replies[reader].head.pop(0) for reader in saved["head"] if replies[reader].head]
         return head, list(replies.values())

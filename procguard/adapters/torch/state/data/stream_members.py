@@ -88,5 +88,5 @@ def _literal(node: Node, value: Any) -> str:
     items = [value]
     if type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX and not node.ignores(value):
         items = [*value, *(value.values() if type(value) is dict else ())]
-    text = repr(value) if all(type(each) in SCALARS for each in items) else ""
+    text = repr(value) if all(type(item) in SCALARS for item in items) else ""
     return text if len(text) <= LITERAL_CHARS_MAX else ""

@@ -73,7 +73,7 @@ def backup(roots: Iterable[Any]) -> list[Callable[[], object]]:
         undo.append(partial(assign, value))
         if rng.is_generator(value):
             undo.append(partial(rng.restored, rng.state_of(value), value))
-        undo += [partial(_refill, each, copy(each)) for each in _containers_in(value)]
+        undo += [partial(_refill, container, copy(container)) for container in _containers_in(value)]
     return undo
 
 
@@ -87,7 +87,7 @@ def _variables(roots: Iterable[Any]) -> Iterator[Variable]:
         seen[id(value)] = value
         variables, others = _contents_of(value)
         yield from variables
-        pending.extend([*(each.value for each in variables), *others])
+        pending.extend([*(variable.value for variable in variables), *others])
 
 
 def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
@@ -96,7 +96,7 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
     if kind is GeneratorType:
         held, namespace = variables_of(value)
         name = f"a local variable of {value.__qualname__}"
-        return ([Variable(name, Scope.LOCAL, each) for each in held] if _is_script(namespace) else []), held
+        return ([Variable(name, Scope.LOCAL, item) for item in held] if _is_script(namespace) else []), held
     if kind is FunctionType:
         own = list(_shared_variables(value)) if _is_script(value.__globals__) else []
         return own, list(value.__closure__ or ())
@@ -105,13 +105,15 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
     if objects.library_of(kind) is not None:
         return [], referents(value)
     attributes = [
-        Variable(f"{kind.__name__}.{key}", Scope.ATTRIBUTE, each, partial(objects.assign, value, key))
-        for key, each in objects.members_of(value).items()
+        Variable(f"{kind.__name__}.{key}", Scope.ATTRIBUTE, member, partial(objects.assign, value, key))
+        for key, member in objects.members_of(value).items()
     ]
-    bases = [each for each in kind.__mro__ if objects.library_of(each) is None]
+    bases = [base for base in kind.__mro__ if objects.library_of(base) is None]
     for base in bases:
         attributes += _data_attributes(base, vars(base))
-    return attributes, [each for base in bases for each in vars(base).values() if type(each) is FunctionType]
+    return attributes, [
+        member for base in bases for member in vars(base).values() if type(member) is FunctionType
+    ]
 
 
 def _shared_variables(function: FunctionType) -> Iterator[Variable]:
@@ -150,7 +152,9 @@ def _reset(owner: type | ModuleType, name: str, value: Any) -> None:
 
 
 def _names_in(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names_in(each) for each in code.co_consts if type(each) is CodeType))
+    return set(code.co_names).union(
+        *(_names_in(const) for const in code.co_consts if type(const) is CodeType)
+    )
 
 
 def _is_script(namespace: dict[str, Any]) -> bool:
@@ -162,7 +166,7 @@ def _containers_in(value: Any) -> list[Any]:
     if not isinstance(value, _MUTABLE) or objects.library_of(type(value)) not in ("builtins", "collections"):
         return []
     items = () if len(value) > ITEMS_MAX else value.values() if isinstance(value, dict) else value
-    return [value, *(each for each in items if type(each) in _MUTABLE)]
+    return [value, *(item for item in items if type(item) in _MUTABLE)]
 
 
 def _size_of(container: Any) -> int:
@@ -177,7 +181,7 @@ def _checksum_of_contents(value: Any) -> int:
         items = [len(value)]
     else:
         held = value.values() if isinstance(value, dict) else value
-        items = [_size_of(value), *(_checksum_of_contents(each) for each in held if type(each) in SCALARS)]
+        items = [_size_of(value), *(_checksum_of_contents(item) for item in held if type(item) in SCALARS)]
     return zlib.crc32(ascii(items).encode())
 
 
@@ -188,5 +192,5 @@ def _refill(container: Any, items: Any) -> None:
 
 def _checksum_of(generator: Any) -> int:
     state = rng.state_of(generator)["state"]
-    leaves = [each.tolist() if hasattr(each, "tolist") else each for each in internals.tree_leaves(state)]
+    leaves = [leaf.tolist() if hasattr(leaf, "tolist") else leaf for leaf in internals.tree_leaves(state)]
     return zlib.crc32(repr(leaves).encode())

@@ -101,7 +101,7 @@ class StreamReader:
         owners = {"dataset": self._dataset}
         if self._iterator is not self._dataset:
             owners["iterator"] = self._iterator
-        return {name: each for name, each in owners.items() if objects.has_state_dict(each)}
+        return {name: owner for name, owner in owners.items() if objects.has_state_dict(owner)}
 
     # --- training -----------------------------------------------------------------------------------
 
@@ -141,7 +141,7 @@ class StreamReader:
 
     def _begin_bookmark(self) -> None:
         with rng.preserved():
-            states = {name: each.state_dict() for name, each in self._owners().items()}
+            states = {name: owner.state_dict() for name, owner in self._owners().items()}
         encoder = _StateEncoder(ObjectGraph({}), copies=True)
         self._cost_s = 0.0
         self._unfinished = Bookmark(

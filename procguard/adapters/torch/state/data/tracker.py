@@ -252,10 +252,10 @@ class LoaderTracker:
         assert self._replayed is not None
         self.must_seek = False
         self.head, replies = self._stream.seek(ask, index, self.report_progress)
-        self.has_used_bookmark = any(each.has_used_bookmark for each in replies)
+        self.has_used_bookmark = any(reply.has_used_bookmark for reply in replies)
         self._drawn = self._yielded = self._replayed["skipped"]
         self.total += self._yielded if self.head else 0
-        for state in filter(None, (each.worker_state for each in replies)):
+        for state in filter(None, (reply.worker_state for reply in replies)):
             self._workers.record(self._yielded - 1, state)
         return self._stream.next_reader
 
@@ -318,7 +318,7 @@ class LoaderTracker:
             self._stream.record(0 if sent is None else sent.worker, bookmark)
             self.check[1] = sample_checksum(internals.tree_leaves(getattr(batch, "data", batch))[:4])
         self._yielded, self.total = self._yielded + 1, self.total + 1
-        for number in [each for each in self._draws if 0 < each < self._yielded - self._history]:
+        for number in [draw for draw in self._draws if 0 < draw < self._yielded - self._history]:
             del self._draws[number]
 
     def set_idle(self, is_idle: bool) -> None:
@@ -359,10 +359,10 @@ class LoaderTracker:
         may_reload: bool = False,
     ) -> LoaderRecord:
         attributes = self.attributes.save()
-        draws = {number: each for number, each in self._draws.items() if not number or number >= skipped}
+        draws = {number: draw for number, draw in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),
-            draws={number: self._stored(each) for number, each in draws.items()},
+            draws={number: self._stored(draw) for number, draw in draws.items()},
             skipped=skipped,
             placeholders=placeholders,
             stream=self._stream_record(skipped, head),
@@ -387,7 +387,7 @@ class LoaderTracker:
         if not (self.is_stream and skipped):
             return None
         stream = self._stream.save(skipped, head)
-        stream["bookmarks"] = [self._stored_bookmark(each) for each in stream["bookmarks"]]
+        stream["bookmarks"] = [self._stored_bookmark(bookmark) for bookmark in stream["bookmarks"]]
         return stream
 
     def _reload_record(self, skipped: int) -> ReloadRecord:
@@ -417,7 +417,7 @@ class LoaderTracker:
         workers = self._workers
         return WorkersRecord(
             base_seed=workers.base_seed,
-            states={worker: self._stored(each) for worker, each in workers.states_before(before).items()},
+            states={worker: self._stored(state) for worker, state in workers.states_before(before).items()},
             dataset=workers.dataset and self.attributes.changed_part(workers.dataset),
             are_lost=not workers.is_idle,
         )
@@ -464,15 +464,15 @@ def _is_cheap_or_changed(node: Node, value: Any, has_changed: bool) -> bool:
 def sample_checksum(leaves: Iterable[Any]) -> int:
     """Return a checksum of a few elements of each tensor. A difference proves that the data has changed."""
     samples: dict[Any, list[torch.Tensor]] = {}
-    for each in leaves:
+    for leaf in leaves:
         if (
-            isinstance(each, torch.Tensor)
-            and type(flat := each.detach()) is torch.Tensor
+            isinstance(leaf, torch.Tensor)
+            and type(flat := leaf.detach()) is torch.Tensor
             and flat.layout is torch.strided
         ):
             sample = flat.reshape(-1)[:: flat.numel() // CHECKED_ELEMENTS + 1].clone()
             samples.setdefault((flat.device, flat.dtype), []).append(sample)
-    joined = (torch.cat(each).cpu().view(torch.uint8).numpy().tobytes() for each in samples.values())
+    joined = (torch.cat(sample).cpu().view(torch.uint8).numpy().tobytes() for sample in samples.values())
     return zlib.crc32(b"".join(joined))
 
 

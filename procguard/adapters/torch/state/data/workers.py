@@ -97,7 +97,7 @@ class Worker:
         return sent
 
     def _random(self) -> RandomState:
-        on_host = {key: each for key, each in self._rng.read().items() if key not in rng.DEVICE_KEYS}
+        on_host = {key: state for key, state in self._rng.read().items() if key not in rng.DEVICE_KEYS}
         return RandomState(
             rng=rng.compact(on_host), attributes=self._attributes.capture(is_cheap, declared=False)
         )
@@ -110,7 +110,7 @@ def _converted(value: Any, *, to_arrays: bool = False) -> Any:
     if isinstance(value, np.ndarray) and value.dtype == np.uint8 and not to_arrays:
         return torch.from_numpy(value.copy())
     if isinstance(value, dict):
-        return {key: _converted(each, to_arrays=to_arrays) for key, each in value.items()}
+        return {key: _converted(item, to_arrays=to_arrays) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return type(value)(_converted(each, to_arrays=to_arrays) for each in value)
+        return type(value)(_converted(item, to_arrays=to_arrays) for item in value)
     return value

@@ -78,18 +78,20 @@ class ForgottenState:
             self._compare()
 
     def _search(self, given: list[Any]) -> None:
-        shapes = {each.shape for each in self._model.parameters() if not nn.parameter.is_lazy(each)}
+        shapes = {
+            parameter.shape for parameter in self._model.parameters() if not nn.parameter.is_lazy(parameter)
+        }
         found = list(_stateful_objects({*map(id, given), id(self._model)}, shapes))
         saved = _held_by(given) if found else set()
         for path, value in found:
             name = f"{path} ({type(value).__name__})"
             tensors = [*_tensors_of(value), *(value.buffers() if isinstance(value, nn.Module) else ())]
             is_given = id(value) in saved or id(getattr(value, "__dict__", value)) in saved
-            if is_given or (tensors and all(_address(each) in saved for each in tensors)):
+            if is_given or (tensors and all(_address(tensor) in saved for tensor in tensors)):
                 continue
             if name in self._suspects and isinstance(value, nn.Module):
                 self._suspects[name].get = getter_of(value)  # the script may have replaced it
-            elif not any(each.get() is value for each in self._suspects.values()):
+            elif not any(suspect.get() is value for suspect in self._suspects.values()):
                 # An evaluation that seeds its generator leaves it in the same state each time but the first.
                 ignored = int(rng.is_generator(value))
                 self._suspects[name] = _Suspect(
@@ -98,12 +100,12 @@ class ForgottenState:
 
     def _compare(self) -> None:
         changed = []
-        for name, each in self._suspects.items():
-            if name in self._named or (value := each.get()) is None or _seed_of(value) != each.seed:
+        for name, suspect in self._suspects.items():
+            if name in self._named or (value := suspect.get()) is None or _seed_of(value) != suspect.seed:
                 continue  # a script may derive a generator's state from a seed, such as the step
-            before, each.fingerprint = each.fingerprint, _fingerprint(value)
-            each.changes_to_ignore -= before != each.fingerprint
-            if each.changes_to_ignore < 0:
+            before, suspect.fingerprint = suspect.fingerprint, _fingerprint(value)
+            suspect.changes_to_ignore -= before != suspect.fingerprint
+            if suspect.changes_to_ignore < 0:
                 changed.append(name)
         if changed:
             self._named.update(changed)
@@ -123,7 +125,7 @@ def _script_variables() -> Iterator[tuple[str, Any]]:
 
 def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple[str, Any]]:
     """Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load."""
-    pending = deque((name, each, 0) for name, each in _script_variables() if not name.startswith("__"))
+    pending = deque((name, value, 0) for name, value in _script_variables() if not name.startswith("__"))
     while pending and len(seen) < SEARCHED_MAX:
         name, value, depth = pending.popleft()
         kind = type(value)
@@ -140,13 +142,13 @@ def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple
                 yield name, value
         elif kind in (dict, list, tuple) and len(value) <= ITEMS_MAX:
             pairs = value.items() if kind is dict else enumerate(value)
-            items = {f"{name}[{key!r}]": each for key, each in pairs if type(key) in SCALARS}
+            items = {f"{name}[{key!r}]": item for key, item in pairs if type(key) in SCALARS}
         elif has_state or kind in objects.NAMESPACES or objects.library_of(kind) is None:
             is_data = hasattr(kind, "__len__") or hasattr(kind, "__iter__")
             members = {} if is_data else getattr(value, "__dict__", {})
-            items = {f"{name}.{key}": each for key, each in members.items()}
+            items = {f"{name}.{key}": member for key, member in members.items()}
         if depth < DEPTH_MAX:
-            pending += [(path, each, depth + 1) for path, each in items.items()]
+            pending += [(path, item, depth + 1) for path, item in items.items()]
 
 
 def _is_training_state(value: Any, shapes: set[torch.Size]) -> bool:
@@ -156,20 +158,20 @@ def _is_training_state(value: Any, shapes: set[torch.Size]) -> bool:
     if isinstance(value, nn.Module):
         return bool(_tensors_of(value))
     members = getattr(value, "__dict__", {}).values()
-    if any(isinstance(each, nn.Module) for each in members):
+    if any(isinstance(member, nn.Module) for member in members):
         return False  # its members are searched instead
     is_scheduler = hasattr(type(value), "step") and (
         "optimizer" in getattr(value, "__dict__", ())
-        or any(isinstance(each, torch.optim.Optimizer) for each in members)
+        or any(isinstance(member, torch.optim.Optimizer) for member in members)
     )
-    return is_scheduler or any(each.ndim > 1 and each.shape in shapes for each in _tensors_of(value))
+    return is_scheduler or any(tensor.ndim > 1 and tensor.shape in shapes for tensor in _tensors_of(value))
 
 
 def _tensors_of(value: Any) -> list[torch.Tensor]:
     if isinstance(value, nn.Module):
         return list(value.parameters())
     holder = dict(value.state) if isinstance(value, torch.optim.Optimizer) else getattr(value, "__dict__", {})
-    return [each for each in internals.tree_leaves(list(holder.values())) if isinstance(each, torch.Tensor)]
+    return [leaf for leaf in internals.tree_leaves(list(holder.values())) if isinstance(leaf, torch.Tensor)]
 
 
 def _seed_of(value: Any) -> int | None:
@@ -179,12 +181,12 @@ def _seed_of(value: Any) -> int | None:
 def _fingerprint(value: Any) -> Any:
     """This calls no ``state_dict``, which may be a collective or have side effects."""
     if rng.is_generator(value):
-        return [checksums_of(each) for each in internals.tree_leaves(rng.state_of(value))]
+        return [checksums_of(leaf) for leaf in internals.tree_leaves(rng.state_of(value))]
     tensors = _tensors_of(value)
     sampled = tensors[:: len(tensors) // TENSORS_MAX + 1] + tensors[-1:]
     members = {} if isinstance(value, (nn.Module, torch.optim.Optimizer)) else vars(value)
-    numbers = [repr(each) for each in members.values() if type(each) in (int, float)]
-    return numbers, sample_checksum(local(each) for each in sampled if is_dense(each))
+    numbers = [repr(member) for member in members.values() if type(member) in (int, float)]
+    return numbers, sample_checksum(local(tensor) for tensor in sampled if is_dense(tensor))
 
 
 def _address(tensor: torch.Tensor) -> int:

@@ -56,8 +56,8 @@ class Updates:
             trained = set(map(id, parameters_of(optimizer)))
             self._indices[optimizer] = [
                 index
-                for index, each in enumerate(self.optimizers)
-                if not trained.isdisjoint(map(id, parameters_of(each)))
+                for index, optimizer in enumerate(self.optimizers)
+                if not trained.isdisjoint(map(id, parameters_of(optimizer)))
             ]
         if indices := self._indices[optimizer]:
             self._stepped.update(indices)
@@ -69,12 +69,13 @@ class Updates:
             return GradientsRecord(by_optimizer={})
         waiting = [index for index in range(len(self.optimizers)) if index not in self._stepped]
         gradients = {
-            index: [each.grad for each in parameters_of(self.optimizers[index])] for index in waiting
+            index: [parameter.grad for parameter in parameters_of(self.optimizers[index])]
+            for index in waiting
         }
         return GradientsRecord(by_optimizer=gradients)
 
     def layout(self) -> GradientsRecord:
-        tensors = ([each.detach() for each in parameters_of(one)] for one in self.optimizers)
+        tensors = ([parameter.detach() for parameter in parameters_of(one)] for one in self.optimizers)
         return GradientsRecord(by_optimizer=dict(enumerate(tensors)))
 
     def load(self, record: GradientsRecord) -> list[str]:

@@ -47,18 +47,18 @@ def generators_in(values: Iterable[Any]) -> list[Any]:
 def scalars_in(values: Iterable[Any]) -> list[dict[str, Any]]:
     """Return the numbers, flags and strings of each dictionary and namespace, for ``assign_scalars``."""
     return [
-        {key: each for key, each in content.items() if type(key) is str and type(each) in SCALARS}
+        {key: item for key, item in content.items() if type(key) is str and type(item) in SCALARS}
         for content in _dictionaries_in(values)
     ]
 
 
 def assign_scalars(values: Iterable[Any], scalars: list[dict[str, Any]]) -> None:
     for content, saved in zip(_dictionaries_in(values), scalars, strict=False):
-        content.update({key: each for key, each in saved.items() if key in content})
+        content.update({key: item for key, item in saved.items() if key in content})
 
 
 def _dictionaries_in(values: Iterable[Any]) -> list[dict[Any, Any]]:
-    return [each for each in map(_content_of, filter(is_plain, values)) if isinstance(each, dict)]
+    return [content for content in map(_content_of, filter(is_plain, values)) if isinstance(content, dict)]
 
 
 class Variables:
@@ -67,7 +67,7 @@ class Variables:
     def __init__(self, name: str, value: Any, others: Sequence[Any]) -> None:
         self._name = f"state[{name!r}]"
         self._content = _content_of(value)
-        self._graph = ObjectGraph({}, excluded=[each for each in others if not is_plain(each)])
+        self._graph = ObjectGraph({}, excluded=[other for other in others if not is_plain(other)])
         keys = self._content if isinstance(self._content, dict) else ()
         self._initial_names = [key for key in keys if isinstance(key, str)]
         self._others = others
@@ -131,13 +131,13 @@ def _merged(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
         return live
     if isinstance(live, dict) and isinstance(saved, dict):
         items = {
-            key: _merged(live.get(key), each, keeps_missing=keeps_missing) for key, each in saved.items()
+            key: _merged(live.get(key), item, keeps_missing=keeps_missing) for key, item in saved.items()
         }
         return objects.refilled(live, {**live, **items} if keeps_missing else items)
     if type(live) is type(saved) and type(live) in (list, tuple):
         # The items of a new list are often one and the same container, so those are replaced.
         saved = type(saved)(
-            each if isinstance(each, _MUTABLE) else _merged(item_of(live, index), each, keeps_missing=False)
-            for index, each in enumerate(saved)
+            item if isinstance(item, _MUTABLE) else _merged(item_of(live, index), item, keeps_missing=False)
+            for index, item in enumerate(saved)
         )
     return objects.refilled(live, saved) if type(live) is type(saved) and type(live) in _MUTABLE else saved

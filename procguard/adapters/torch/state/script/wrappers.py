@@ -27,11 +27,11 @@ def inner_scheduler(scheduler: Any) -> Any:
 
 def loss_scaler_of(optimizers: Sequence[Any]) -> Any:
     """Return the scaler that a framework has created for float16, which its script never sees, or None."""
-    for each in optimizers:
-        if _is_a(each, "AcceleratedOptimizer"):
-            return each.scaler
-        if _is_a(each, "_FabricOptimizer"):
-            return getattr(each._strategy.precision, "scaler", None)
+    for optimizer in optimizers:
+        if _is_a(optimizer, "AcceleratedOptimizer"):
+            return optimizer.scaler
+        if _is_a(optimizer, "_FabricOptimizer"):
+            return getattr(optimizer._strategy.precision, "scaler", None)
     return None
 
 
@@ -43,7 +43,7 @@ def rename_fabric_parameters(state: dict[str, Any], model: ModelState) -> None:
         return name.removeprefix(f"{_FABRIC_MODULE}.") if is_unknown else name
 
     optimizer = state["optimizer"]
-    optimizer["state"] = {rename(name): each for name, each in optimizer["state"].items()}
+    optimizer["state"] = {rename(name): values for name, values in optimizer["state"].items()}
     for group in optimizer["param_groups"]:
         group["params"] = list(map(rename, group["params"]))
     state[ADDED_PARAMS_KEY] = [(rename(name), trains) for name, trains in state[ADDED_PARAMS_KEY] or ()]
@@ -51,4 +51,4 @@ def rename_fabric_parameters(state: dict[str, Any], model: ModelState) -> None:
 
 def _is_a(value: Any, name: str) -> bool:
     packages = "accelerate.", "lightning.", "lightning_fabric."
-    return any(each.__name__ == name and each.__module__.startswith(packages) for each in type(value).__mro__)
+    return any(base.__name__ == name and base.__module__.startswith(packages) for base in type(value).__mro__)

@@ -15,7 +15,7 @@ class Contents:
         self._containers = containers
         self._lengths = list(map(len, containers))
         self._filled = list(filter(None, containers))
-        self._filled += [each.values() for each in self._filled if isinstance(each, dict)]
+        self._filled += [container.values() for container in self._filled if isinstance(container, dict)]
         self._items = list(chain.from_iterable(self._filled))
 
     def are_unchanged(self) -> bool:

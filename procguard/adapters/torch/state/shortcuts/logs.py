@@ -30,9 +30,9 @@ def pack(entries: list[Any], encode: Callable[[Any], Any]) -> dict[str, Any]:
     for start in range(0, len(entries), BLOCK_ENTRIES):
         block = entries[start : start + BLOCK_ENTRIES]
         if (packed := _packed(block)) is None:
-            for index, each in enumerate(block):
-                if _packed([each]) is None:
-                    others[start + index] = encode(each)
+            for index, entry in enumerate(block):
+                if _packed([entry]) is None:
+                    others[start + index] = encode(entry)
                     block[index] = {}
         blocks.append(packed or msgspec.msgpack.encode(block))
     content = bytearray().join([_ARRAY_TAG, len(blocks).to_bytes(4, "big"), *blocks])
@@ -41,9 +41,9 @@ def pack(entries: list[Any], encode: Callable[[Any], Any]) -> dict[str, Any]:
 
 def unpack(saved: dict[str, Any]) -> list[Any]:
     """Return the entries. Those that ``encode`` has converted still have to be decoded."""
-    entries = [each for block in msgspec.msgpack.decode(saved["blocks"].tobytes()) for each in block]
-    for index, each in saved["others"].items():
-        entries[index] = each
+    entries = [entry for block in msgspec.msgpack.decode(saved["blocks"].tobytes()) for entry in block]
+    for index, other in saved["others"].items():
+        entries[index] = other
     return entries
 
 

@@ -26,11 +26,11 @@ class ModuleTree:
     def __init__(self, model: nn.Module, saved_name: Callable[[str], str]) -> None:
         self._saved_name = saved_name
         named = list(model.named_modules(remove_duplicate=False))
-        self._modules = [each for _, each in named]
+        self._modules = [module for _, module in named]
         self._classes = list(map(type, self._modules))
-        self._owners = [(path, each) for path, each in named if internals.buffers_of(each)]
+        self._owners = [(path, module) for path, module in named if internals.buffers_of(module)]
         self.parameters: dict[str, torch.Tensor] = {
-            saved_name(key): each for key, each in model.named_parameters(remove_duplicate=False)
+            saved_name(key): parameter for key, parameter in model.named_parameters(remove_duplicate=False)
         }
         self._registries = list(self._current_registries())
         self._contents: Contents | None = None
@@ -38,10 +38,10 @@ class ModuleTree:
         """The state dict without the values of buffers, which a forward pass may replace."""
         self._buffer_names: list[str] = []
         has_stock_names = type(model).named_parameters is nn.Module.named_parameters
-        if has_stock_names and all(isinstance(each, (dict, set)) for each in self._registries):
-            buffers = {id(internals.buffers_of(each)) for _, each in self._owners}
+        if has_stock_names and all(isinstance(registry, (dict, set)) for registry in self._registries):
+            buffers = {id(internals.buffers_of(owner)) for _, owner in self._owners}
             self._contents = Contents(
-                [each.keys() if id(each) in buffers else each for each in self._registries]
+                [registry.keys() if id(registry) in buffers else registry for registry in self._registries]
             )
 
     def is_current(self) -> bool:
@@ -55,17 +55,17 @@ class ModuleTree:
 
     def buffers(self) -> dict[str, torch.Tensor]:
         return {
-            self._saved_name(f"{path}.{name}" if path else name): each
+            self._saved_name(f"{path}.{name}" if path else name): buffer
             for path, owner in self._owners
-            for name, each in internals.buffers_of(owner).items()
-            if each is not None
+            for name, buffer in internals.buffers_of(owner).items()
+            if buffer is not None
         }
 
     def remember(self, state_dict: dict[str, Any]) -> None:
         """Keep the current state dict, unless hooks or overrides have a part in it. Those must always run."""
         if not any(map(internals.has_state_dict_hooks, self._modules)) and self._has_stock_methods():
             buffers = self.buffers()
-            self._template = {key: None if key in buffers else each for key, each in state_dict.items()}
+            self._template = {key: None if key in buffers else value for key, value in state_dict.items()}
             self._buffer_names = list(buffers)
 
     def known_state_dict(self) -> dict[str, Any] | None:
@@ -74,7 +74,7 @@ class ModuleTree:
             return None
         if list(buffers := self.buffers()) != self._buffer_names:
             return None
-        return self._template | {key: each for key, each in buffers.items() if key in self._template}
+        return self._template | {key: buffer for key, buffer in buffers.items() if key in self._template}
 
     def _current_registries(self) -> Iterator[Any]:
         return chain.from_iterable(map(internals.registries_of, self._modules))
@@ -83,7 +83,7 @@ class ModuleTree:
         classes = set(self._classes)
         attributes = list(map(vars, self._modules))
         return all(
-            all(getattr(each, name) is method for each in classes)
+            all(getattr(kind, name) is method for kind in classes)
             and not any(map(contains, attributes, repeat(name)))
             for name, method in _STOCK_METHODS.items()
         )

@@ -82,13 +82,13 @@ class _Block:
         """Return the containers whose items decide all of a module's members, if there are such."""
         children = internals.children_of(module)
         unsaved = internals.non_persistent_names_of(module)
-        has_tensors = unsaved or any(isinstance(each, torch.Tensor) for each in vars(module).values())
+        has_tensors = unsaved or any(isinstance(member, torch.Tensor) for member in vars(module).values())
         if has_tensors or not isinstance(children, dict):
             return []
         found = [vars(module), children, unsaved]
         return (
             found
-            if all(self._collect(each, found, 0) for each in objects.members_of(module).values())
+            if all(self._collect(member, found, 0) for member in objects.members_of(module).values())
             else []
         )
 
@@ -106,4 +106,4 @@ class _Block:
         if kind in _MUTABLE:
             found.append(value)
         items = [*value, *value.values()] if isinstance(value, dict) else value
-        return all(self._collect(each, found, nesting + 1) for each in items)
+        return all(self._collect(item, found, nesting + 1) for item in items)
