@@ -11,6 +11,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+STOP = b"\0"
+"""Ends the thread. Closing the pipe would not, as long as a forked process has a copy of it."""
+JOIN_TIMEOUT_S = 1.0
+
 
 class SignalRelay:
     """Calls ``callback`` with the number of each signal that has a Python handler.
@@ -21,11 +25,13 @@ class SignalRelay:
 
     def __init__(self, callback: Callable[[int], None]) -> None:
         reader, self._writer = os.pipe()
+        self._pid = os.getpid()
         os.set_blocking(self._writer, False)
         self._previous = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        threading.Thread(
+        self._thread = threading.Thread(
             target=self._run, args=(reader, callback), name="procguard-signals", daemon=True
-        ).start()
+        )
+        self._thread.start()
 
     def close(self) -> None:
         """Restore the previous wakeup descriptor. Raises ``ValueError`` if not called on the main thread."""
@@ -33,10 +39,14 @@ class SignalRelay:
         # The descriptor that is being restored may have been closed by its owner.
         with suppress(OSError, ValueError):
             signal.set_wakeup_fd(self._previous if current == self._writer else current)
+        if os.getpid() == self._pid:
+            with suppress(OSError):
+                os.write(self._writer, STOP)
+            self._thread.join(JOIN_TIMEOUT_S)
         os.close(self._writer)
 
     def _run(self, reader: int, callback: Callable[[int], None]) -> None:
-        while numbers := os.read(reader, 1):
+        while (numbers := os.read(reader, 1)) not in (b"", STOP):
             if self._previous >= 0:
                 with suppress(OSError):
                     os.write(self._previous, numbers)

@@ -16,6 +16,7 @@ import pytest
 
 from procguard.client.stop_signals import StopSignals
 from procguard.errors import UsageError
+from procguard.system.signal_relay import SignalRelay
 
 
 @pytest.fixture
@@ -137,3 +138,9 @@ def test_a_script_that_claims_sigusr2_later_keeps_it_although_it_calls_the_earli
     signals.close()
     assert signal.signal(signal.SIGUSR2, signal.SIG_DFL) is handler
     assert stops == []
+
+
+def test_a_closed_relay_leaves_no_thread_behind():
+    before = set(threading.enumerate())
+    SignalRelay(lambda number: None).close()
+    assert set(threading.enumerate()) <= before

@@ -26,7 +26,9 @@ from procguard.adapters.torch.one_world.lightning_state import (
     clocks,
     create_loaders_again,
     creation_now,
+    lasting_gradients,
     log_steps,
+    showing_whole_epoch,
 )
 from procguard.adapters.torch.one_world.lightning_versions import FETCHER_HOOKS, HOOKS, require_hooks
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
@@ -96,6 +98,8 @@ class _LaterFields(TypedDict, total=False):
     log_calls: dict[str, dict[str, Any]]
     keeps_iterator: bool
     """Whether the latest reload has returned the same loaders, with a generator that continues."""
+    epoch_began_at: int
+    """The global step at the start of the current epoch."""
 
 
 class LoopRecord(_LaterFields):
@@ -135,6 +139,7 @@ class _Loop:
         self._creation = Creation(epoch=0, rng=None, numbers=[])
         self._validation_creation: Creation | None = None
         self._keeps_iterator = False
+        self._epoch_began_at = 0
         self._skipped = self._total_batches = 0
         self._sums = EpochSums(trainer)
         self._settings = LightningSettings(trainer, patches)
@@ -264,8 +269,6 @@ class _Loop:
         fetcher = self._fit._data_fetcher
         batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
         sums, log_calls = self._sums.save()
-        # With manual optimization, only the module knows whether its gradients are still needed.
-        is_manual = not trainer.lightning_module.automatic_optimization
         return {
             "progress": self._fit.state_dict() | {"state_dict": {}},
             "should_stop": bool(trainer.should_stop),
@@ -273,14 +276,13 @@ class _Loop:
             "numbers_before_loaders": self._creation["numbers"],
             "validation_created": self._validation_creation,
             "keeps_iterator": self._keeps_iterator,
+            "epoch_began_at": self._epoch_began_at,
             "skipped": self._skipped,
             "position": None if self._position.is_finished else self._position.save(batches, self._loaders),
             "ranks": trainer.world_size,
             "sums": encoded(sums),
             "log_calls": log_calls,
-            "gradients": [parameter.grad for parameter in trainer.strategy.model.parameters()]
-            if is_manual
-            else [],
+            "gradients": lasting_gradients(trainer),
         }
 
     def load(self, saved: LoopRecord) -> list[str]:
@@ -307,8 +309,11 @@ class _Loop:
             self._restore_loaders()
         if self._session.is_resuming and self._saved["position"] is None:
             with self._session.returning():  # a finished training continues with its next epoch
-                pass
-        with self._session.repeating_hooks():
+                self._sums.load({}, {})
+        self._epoch_began_at = self._trainer.global_step
+        if self._session.is_resuming:
+            self._epoch_began_at = self._saved.get("epoch_began_at", self._epoch_began_at)
+        with self._session.repeating_hooks(), showing_whole_epoch(self._trainer, self._epoch_began_at):
             original()
 
     def _restore_loaders(self) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from time import monotonic, perf_counter
 from typing import Any, TypedDict
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.lightning_hooks import package_of
-from procguard.adapters.torch.one_world.trainer_session import named_by_class
+from procguard.adapters.torch.one_world.trainer_session import named_by_class, wrap
 from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.objects import assign, members_of
 from procguard.adapters.torch.state.rng import generator_state, restore_generators
@@ -47,6 +48,30 @@ def clocks(trainer: Any) -> Registered:
         if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
             add(name, getattr(callback, "_t0s", {}), trainer.state.stage, perf_counter)
     return registered
+
+
+def lasting_gradients(trainer: Any) -> list[Any]:
+    """Return the gradients if the module decides when to clear them, since it may then still need them."""
+    module = trainer.lightning_module
+    stock_method = package_of(trainer).LightningModule.optimizer_zero_grad
+    if module.automatic_optimization and type(module).optimizer_zero_grad is stock_method:
+        return []
+    return [parameter.grad for parameter in trainer.strategy.model.parameters()]
+
+
+@contextmanager
+def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
+    """Give the progress bar of a resumed epoch its earlier total, which may be the steps that were left."""
+    trained = trainer.global_step - began_at
+
+    def begin_bar(original: Callable[..., Any], *args: Any) -> None:
+        with replaced(vars(trainer.fit_loop.epoch_loop), {"max_steps": trainer.max_steps + trained}):
+            original(*args)
+
+    with ExitStack() as patches:
+        if trained and trainer.max_steps > 0 and trainer.progress_bar_callback is not None:
+            wrap(patches, trainer.progress_bar_callback, "on_train_epoch_start", begin_bar)
+        yield
 
 
 class Creation(TypedDict):
@@ -105,8 +130,14 @@ class EpochSums:
         return sums, calls
 
     def load(self, sums: dict[str, Any], calls: dict[str, dict[str, Any]]) -> None:
+        """Continue these sums, in place of what the hooks that a resume repeats have logged."""
         self._sums = sums
         self._calls = calls
+        for key, result in list(self._results.items()):
+            if key in sums:
+                vars(result).update(sums.pop(key))
+            elif result.is_tensor:
+                del self._results[key]
 
     def update_metrics(self, original: Callable[..., Any], key: str, *args: Any, **kwargs: Any) -> None:
         if (sums := self._sums.pop(key, None)) is not None:
@@ -118,7 +149,8 @@ class EpochSums:
         module = self._trainer.lightning_module
         calls = self._calls
         missing = {key: sums for key, sums in self._sums.items() if key in calls}
-        self.load({}, {})
+        self._sums = {}
+        self._calls = {}
         for key, sums in missing.items():
             arguments = dict(calls[key])
             with replaced(vars(module), {"_current_fx_name": arguments.pop("hook")}):

@@ -62,6 +62,8 @@ RARE_EXAMPLES = [
             "faults": [("crash", 0.2)],
         },
     ),
+    ("lightning", {"keeps_gradients": True}),
+    ("lightning", {"form": "endless", "max_epochs": -1, "enable_progress_bar": True}),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),

@@ -22,7 +22,7 @@ from tests.harness.auto_prepare import auto_prepared
 
 ARGUMENTS = {
     "precision": ["64-true", "bf16-mixed", "bf16-true"],
-    "max_epochs": [1, 2, 6],
+    "max_epochs": [1, 2, 6, -1],
     "min_epochs": [2],
     "max_steps": [5, 8, 11],
     "min_steps": [7],
@@ -87,6 +87,7 @@ CHOICES = {
     "schedule": ["step", "epoch", "plateau"],
     "combined": ["min_size", "max_size_cycle"],
     "passes_loader": [True],
+    "keeps_gradients": [True],
 }
 CONFLICTS = (
     ("accumulate_grad_batches", "GradientAccumulationScheduler"),
@@ -130,6 +131,10 @@ def optimization_of(module, example):
     return optimizer
 
 
+def total_of(bar):
+    return None if bar is None else bar.train_progress_bar.total
+
+
 def module_of(example, record):
     """The classes reach the attempt through closures, since ProcGuard would restore an attribute."""
 
@@ -142,9 +147,16 @@ def module_of(example, record):
         def backbone(self):
             return self.network.body
 
+        def on_train_start(self):
+            self.log("loss at the start", self.network.head.bias[0])
+
+        def on_train_epoch_start(self):
+            self.log("loss before the epoch", self.network.head.bias[0])
+
         def training_step(self, batch, batch_idx):
             batch = sources.joined(batch) if "combined" in example else batch
-            record("batch", self.global_step, (self.current_epoch, batch_idx, checksum(batch["x"])))
+            place = self.current_epoch, batch_idx, total_of(self.trainer.progress_bar_callback)
+            record("batch", self.global_step, (place, checksum(batch["x"])))
             loss = self.network(**batch)["loss"]
             self.log("loss", loss, on_epoch=True, batch_size=2)
             if batch_idx == 1:
@@ -169,7 +181,12 @@ def module_of(example, record):
         def configure_optimizers(self):
             return optimization_of(self, example)
 
-    return Module()
+    class KeepsGradients(Module):
+        def optimizer_zero_grad(self, epoch, batch_idx, optimizer):
+            if not self.global_step % 3:
+                optimizer.zero_grad()
+
+    return KeepsGradients() if example.get("keeps_gradients") else Module()
 
 
 def observers(record):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+from collections import Counter
 from collections.abc import Sized
 from contextlib import ExitStack
 from pathlib import Path
@@ -136,13 +137,16 @@ def trainer_of(example, directory, record):
     """The classes reach the attempt through closures, since ProcGuard would restore an attribute."""
     form = example.get("form", "plain")
     source = None if form in ("plain", "stream") else sources.source_of(example)
+    batches_by_step = Counter()
 
     class Observed(Trainer):
         def get_train_dataloader(self):
             return super().get_train_dataloader() if source is None else source
 
         def training_step(self, model, inputs, *args, **kwargs):
-            record("batch", self.state.global_step, checksum(inputs["x"]))
+            step = self.state.global_step
+            batches_by_step[step] += 1  # the batches of one step may be equal
+            record("batch", step, (batches_by_step[step], checksum(inputs["x"])))
             return super().training_step(model, inputs, *args, **kwargs)
 
     class Observer(TrainerCallback):
