@@ -6,8 +6,8 @@ import dis
 import gc
 import inspect
 import sys
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import cycle, islice
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
@@ -45,6 +45,12 @@ def next_index_of(iterator: object) -> int | None:
         if type(holder) is enumerate:
             return int(holder.__reduce__()[1][1])
     return None
+
+
+def is_any_cycled(iterators: Iterable[object]) -> bool:
+    """Return whether ``itertools.cycle`` is reading one of the iterators that are not None. This is slow."""
+    alive = [iterator for iterator in iterators if iterator is not None]
+    return bool(alive) and cycle in map(type, gc.get_referrers(*alive))
 
 
 def _is_generator(frame: FrameType) -> bool:

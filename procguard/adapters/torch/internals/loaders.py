@@ -29,6 +29,10 @@ def keeps_iterator(loader: DataLoader[Any]) -> bool:
     return any(is_iterator(value) for key, value in vars(loader).items() if key != WORKERS_KEY)
 
 
+def batches_read(iterator: Any) -> int:
+    return int(iterator._num_yielded)
+
+
 def twin_of(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a plain loader with the same arguments, which keeps no iterator and so no workers alive."""
     twin: DataLoader[Any] = object.__new__(DataLoader)

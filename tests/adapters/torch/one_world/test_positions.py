@@ -22,6 +22,7 @@ from tests.adapters.torch.one_world.generated.sources import (
     Sliced,
     Stream,
     Wrapper,
+    ZipsCycle,
     endless,
 )
 from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
@@ -116,3 +117,32 @@ def test_an_iterator_that_cannot_be_moved_is_not_read_again_without_limit(tmp_pa
     train(tmp_path, KeepsIterator(Counted()).start(), 8)
     assert Counted.loads == 5
     assert caveats.TRUNCATED in caplog.text
+
+
+def test_a_cycle_inside_a_wrapper_is_named_at_the_first_snapshot(tmp_path, caplog):
+    train(tmp_path, ZipsCycle(DataLoader(Samples(9)), DataLoader(Samples(4))))
+    assert caveats.CYCLE in caplog.text
+    assert "The job is protected" not in caplog.text
+
+
+def test_a_cycle_around_a_followed_loader_is_named_at_the_first_snapshot(tmp_path, caplog):
+    long, short = DataLoader(range(6)), DataLoader(range(3))
+    with Checkpointer(tmp_path, state={"unused": {}}, loader=[long, short], snapshot_every=1) as saver:
+        for _ in saver.epochs(1):
+            for _ in zip(long, itertools.cycle(short)):
+                saver.end_step()
+    assert caveats.CYCLE in caplog.text
+    assert "The job is protected" not in caplog.text
+
+
+@pytest.mark.parametrize("keeps_iterator", [True, False])
+def test_another_loader_is_named_only_if_one_pass_is_read_across_steps(tmp_path, caplog, keeps_iterator):
+    loader, other = DataLoader(range(4)), DataLoader(range(9))
+    with Checkpointer(tmp_path, state={"unused": {}}, loader=loader, snapshot_every=1) as saver:
+        kept = iter(other)
+        next(kept)
+        for _ in saver.epochs(1):
+            for _ in loader:
+                next(kept if keeps_iterator else iter(other))
+                saver.end_step()
+    assert (caveats.UNFOLLOWED in caplog.text) == keeps_iterator

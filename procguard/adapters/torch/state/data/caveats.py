@@ -22,7 +22,7 @@ WORKER_LIST = (
     "give the dataset state_dict() and load_state_dict()"
 )
 CYCLE = (
-    "itertools.cycle keeps batches, whose random augmentation no snapshot holds. Repeat the loader with "
+    "itertools.cycle keeps batches, which no snapshot holds. Repeat the loader with "
     "`while True: yield from loader`"
 )
 TRUNCATED = "an iterator without state_dict() began too many epochs ago, or before the loaders were recreated"
@@ -32,6 +32,10 @@ EARLY_ITERATOR = (
     "earlier epochs. Read a DataLoader, and create its iterator on first use"
 )
 OTHER_THREAD = "the training thread does not read the DataLoader itself. Use its num_workers to read ahead"
+UNFOLLOWED = (
+    "the script keeps the iterator of another DataLoader across steps, and a restart begins it again. "
+    "Make it one of the training loaders, or create a new iterator for each evaluation"
+)
 IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do that in the dataset"
 
 

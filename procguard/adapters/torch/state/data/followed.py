@@ -17,6 +17,7 @@ from procguard.adapters.torch.state.data.interception import own_iteration
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks, is_stateful
 from procguard.adapters.torch.state.data.records import FollowedRecord, PositionRecord
 from procguard.adapters.torch.state.data.replay import Source
+from procguard.adapters.torch.state.data.tracker import LoaderTracker
 
 
 @dataclass(eq=False)
@@ -112,6 +113,10 @@ class FollowedLoader:
     @property
     def caveat(self) -> str:
         return self._position.caveat
+
+    @property
+    def trackers(self) -> list[LoaderTracker]:
+        return self._position.trackers
 
     def measure(self) -> int | None:
         with suppress(TypeError, NotImplementedError):

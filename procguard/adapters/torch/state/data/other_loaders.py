@@ -2,6 +2,8 @@
 
 Their RNG state continues from one pass to the next, and the loader draws a seed only in its first pass. The
 loaders of a restarted script are recognized by a description and by the order of their first pass.
+
+The position inside such a pass is not saved, so a job warns if the script reads one across snapshots.
 """
 
 from __future__ import annotations
@@ -11,11 +13,19 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from typing import Any, ClassVar
+from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
+from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state.data.records import LoaderRecord, OtherLoadersRecord
-from procguard.adapters.torch.state.data.tracker import LoaderTracker, current_listener, listening, tracker_of
+from procguard.adapters.torch.state.data.tracker import (
+    LoaderTracker,
+    current_listener,
+    is_in_request,
+    listening,
+    tracker_of,
+)
 from procguard.system.logs import once_per_console
 
 LOST_WORKERS = (
@@ -38,6 +48,9 @@ class OtherLoaders:
         self._pending: dict[str, list[LoaderRecord | None]] = {}
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
+        self._batches_read = WeakKeyDictionary[Any, int | None]()
+        """How far each iterator was at the latest snapshot. None if its pass began after that."""
+        self.has_unsaved_position = False
         watch_loaders()
         OtherLoaders.current = self
 
@@ -59,6 +72,20 @@ class OtherLoaders:
             self._reused.add(name)
             if record["workers"] and record["workers"]["are_lost"]:
                 _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
+
+    def pass_began(self, iterator: Any) -> None:
+        self._batches_read[iterator] = None
+
+    def find_unsaved_positions(self, saved: Collection[LoaderTracker]) -> None:
+        """Call at each snapshot, with the trackers of the training loaders."""
+        for tracker in saved:
+            if (iterator := tracker.iterator()) is not None:
+                self._batches_read.pop(iterator, None)
+        for iterator, before in list(self._batches_read.items()):
+            now = loaders.batches_read(iterator)
+            self._batches_read[iterator] = now
+            if before is not None and now > before:
+                self.has_unsaved_position = True
 
     def save(self, except_for: Collection[LoaderTracker]) -> OtherLoadersRecord:
         records: dict[str, list[LoaderRecord | None]] = {}
@@ -89,12 +116,19 @@ def watch_loaders() -> None:
     """Call this early. Workers that have started before it cannot be restored."""
     original = DataLoader.__iter__
 
-    def iterate(loader: DataLoader[Any]) -> Any:
+    def begin_pass(loader: DataLoader[Any]) -> Any:
         if current_listener() or not (loader.persistent_workers and loader.num_workers):
             return original(loader)
         if OtherLoaders.current is not None:
             OtherLoaders.current.before_pass(loader)
         with listening(lambda _: None):
             return original(loader)
+
+    def iterate(loader: DataLoader[Any]) -> Any:
+        iterator = begin_pass(loader)
+        others = OtherLoaders.current
+        if others is not None and loaders.is_iterator(iterator) and not is_in_request():
+            others.pass_began(iterator)
+        return iterator
 
     DataLoader.__iter__ = iterate

@@ -8,10 +8,11 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any
 
+from procguard.adapters.torch.internals.frames import is_any_cycled
 from procguard.adapters.torch.state import findings
 from procguard.adapters.torch.state.attributes import Attributes, empty_record
 from procguard.adapters.torch.state.data import dispatch
-from procguard.adapters.torch.state.data.caveats import STATEFUL_WORKERS, caveat_of
+from procguard.adapters.torch.state.data.caveats import CYCLE, STATEFUL_WORKERS, UNFOLLOWED, caveat_of
 from procguard.adapters.torch.state.data.layers import Layers
 from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
@@ -67,6 +68,7 @@ class DataPosition:
         self._has_used_iterator = False
         self._attributes_of = cache(_attributes_of)
         self._others = OtherLoaders() if follows_others else None
+        self._is_cycled: bool | None = None
         self.is_finished = False
         self.caveat = ""
 
@@ -159,11 +161,9 @@ class DataPosition:
             ]
         others = OtherLoadersRecord(loaders={}, reused=[])
         if self._others is not None:
-            others = self._others.save(except_for=[*origin.journal.trackers, *self._earlier])
-        if stateful is None:
-            self.caveat = caveat_of(origin, self.layers)
-        elif _has_workers(loaders):
-            self.caveat = STATEFUL_WORKERS
+            self._others.find_unsaved_positions(self.trackers)
+            others = self._others.save(except_for=self.trackers)
+        self.caveat = self._find_caveat(loaders, is_stateful=stateful is not None)
         record = PositionRecord(
             batches=batches,
             rng=origin.rng,
@@ -178,6 +178,22 @@ class DataPosition:
         if self.layers.is_custom or self._others is None:
             record["wrappers_at_start"], record["wrappers"] = self.layers.save_wrappers(origin.wrappers)
         return record
+
+    @property
+    def trackers(self) -> list[LoaderTracker]:
+        """The trackers of the loaders whose position is saved."""
+        return [*self._origin.journal.trackers, *self._earlier]
+
+    def _find_caveat(self, loaders: Sequence[Any], *, is_stateful: bool) -> str:
+        if is_stateful:
+            caveat = STATEFUL_WORKERS if _has_workers(loaders) else ""
+        else:
+            if self._is_cycled is None and self.layers.is_custom and self.trackers:
+                self._is_cycled = is_any_cycled(tracker.iterator() for tracker in self.trackers)
+            caveat = CYCLE if self._is_cycled else caveat_of(self._origin, self.layers)
+        if not caveat and self._others is not None and self._others.has_unsaved_position:
+            return UNFOLLOWED
+        return caveat
 
     def _save_passes(
         self, trained: int, untrained: int, loaders: Sequence[Any]

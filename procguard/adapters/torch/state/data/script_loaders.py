@@ -14,8 +14,9 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Protocol
 
-from procguard.adapters.torch.internals.frames import is_called_by_generator, next_index_of
+from procguard.adapters.torch.internals.frames import is_any_cycled, is_called_by_generator, next_index_of
 from procguard.adapters.torch.state import rng
+from procguard.adapters.torch.state.data.caveats import CYCLE, UNFOLLOWED
 from procguard.adapters.torch.state.data.followed import Batches, FollowedLoader, Pass, rescaled
 from procguard.adapters.torch.state.data.interception import intercept, release
 from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
@@ -80,12 +81,14 @@ class ScriptLoaders:
         self._serial = 0
         self._batches_per_step = 1
         self._was_left = False
+        self._is_cycled: bool | None = None
 
     def add(self, loader: Any) -> None:
         """A loader that is added during an epoch is dropped at the end of that epoch."""
         if not any(followed.loader is loader for followed in self.followed):
-            self.followed.append(each := FollowedLoader(loader, self._generators, self._report_progress))
-            intercept(loader, partial(self._begin_pass, each))
+            followed = FollowedLoader(loader, self._generators, self._report_progress)
+            self.followed.append(followed)
+            intercept(loader, partial(self._begin_pass, followed))
 
     def begin_epoch(self) -> None:
         self._permanent = len(self.followed)
@@ -252,6 +255,13 @@ class ScriptLoaders:
         def is_open(state: Pass | None) -> bool:
             return state is not None and (state.is_open or (self._was_left and not state.is_exhausted))
 
+        passes = [loader.latest for loader in self.followed if loader.latest is not None]
+        if passes:
+            self._others.find_unsaved_positions(
+                [tracker for loader in self.followed for tracker in loader.trackers]
+            )
+            if self._is_cycled is None:
+                self._is_cycled = is_any_cycled(state.get_iterator() for state in passes)
         return ScriptLoadersRecord(
             loaders=[followed.save(is_open=is_open(followed.latest)) for followed in self.followed],
             leader=None if self._training is None else self.followed.index(self._training[0]),
@@ -262,7 +272,12 @@ class ScriptLoaders:
 
     @property
     def caveat(self) -> str:
-        return max((loader.caveat for loader in self.followed), default="")
+        if self._is_cycled:
+            return CYCLE
+        for loader in self.followed:
+            if loader.caveat:
+                return loader.caveat
+        return UNFOLLOWED if self._others.has_unsaved_position else ""
 
     @property
     def first_batch(self) -> int:

@@ -491,6 +491,11 @@ def current_listener() -> Listener | None:
     return _listeners.get((os.getpid(), threading.get_ident()))
 
 
+def is_in_request() -> bool:
+    """Return whether this thread is serving the training loop, which includes loading its samples."""
+    return (os.getpid(), threading.get_ident()) in _listeners
+
+
 def listening(listener: Listener | None) -> AbstractContextManager[None]:
     """Track the loaders that begin a pass in this thread, however they are wrapped, and pass them on."""
     _install()

@@ -245,7 +245,7 @@ FORMS = {
     "endless jittered": lambda create: jittered(endless(create())),
     "cycle": lambda create: itertools.cycle(create(is_noisy=False)),
 }
-WITH_CAVEAT = ("keeps early iterator", "cycle")
+WITH_CAVEAT = ("keeps early iterator", "cycle", "zips cycle")
 """ProcGuard may warn about these forms. Without random augmentation, they too must resume exactly."""
 CHOICES = {
     "samples": [2, 7, 8, 13],
