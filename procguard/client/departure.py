@@ -23,7 +23,11 @@ from procguard.wire.outcome_messages import Departure
 INTERRUPTION_SUFFIX = ".interruption"
 """The suffix of the file in which the agent explains why it is sending the trainers a signal."""
 _ROLE_SUFFIXES = {True: ".main", False: ".other"}
-"""Copies of the departure that state ``is_main``, because the ranks of a group overwrite each other's."""
+"""The suffix of a second copy of the departure file, by the value of ``is_main``.
+
+The *main process* saves the final model. Its role needs a separate file, because all ranks of a group
+overwrite the same departure file.
+"""
 _STOP_REASONS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -50,6 +54,7 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 
 
 def read_departure(path: Path) -> Departure | None:
+    """Return the departure that a trainer has recorded, or None. The launcher calls this."""
     with suppress(OSError, msgspec.DecodeError):
         departure = msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
         for is_main, suffix in _ROLE_SUFFIXES.items():
@@ -61,7 +66,7 @@ def read_departure(path: Path) -> Departure | None:
 
 
 def _encode(departure: Departure) -> bytes:
-    """Leave out ``is_main``, because the launchers of earlier releases reject a file with more fields."""
+    """Encode a departure without ``is_main``, because earlier launchers reject a file with more fields."""
     return msgspec.json.encode(departure[: Departure._fields.index("is_main")])
 
 
@@ -111,9 +116,8 @@ class DepartureFile:
                 signaled = LeaveReason[
                     self._path.with_suffix(INTERRUPTION_SUFFIX).read_text(encoding="utf-8")
                 ]
-                reason = (
-                    signaled if signaled is LeaveReason.FAILED or reason is LeaveReason.FINISHED else reason
-                )
+                if signaled is LeaveReason.FAILED or reason is LeaveReason.FINISHED:
+                    reason = signaled
         self._is_stopping = reason in _STOP_REASONS.values()
         is_main = is_main if reason is LeaveReason.FINISHED else None
         content = _encode(Departure(self.provenance.group, reason, step, self.provenance.attempt))
@@ -125,7 +129,7 @@ class DepartureFile:
     def record_peer_finished(self, step: int) -> None:
         """Tell the launcher that a peer has finished the job. Older lighthouses do not report this event."""
         if self._path is not None:
-            self._write(self._path, _encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
+            self._write(self._path, _encode(Departure("peer", LeaveReason.FINISHED, step, exit_code=0)))
             self._path = None
 
     def _record_clean_exit(self, attempt: str) -> None:

@@ -1,5 +1,8 @@
 """Stores the job key in the checkpoint directory, and decides whether a trainer needs it.
 
+The *job key* is the credential with which a job's processes connect to the lighthouse (the coordination
+server) that their launcher, ``procguard-run``, has started.
+
 Users who can write to the directory can already change the weights, so they can also read the key.
 """
 
@@ -73,7 +76,10 @@ def store_job_key(directory: Location, keys: MemberKeys) -> None:
 
 
 def _share_with_writers(descriptor: int, directory: Path) -> None:
-    """Errors are ignored, because some mounts have fixed owners and modes."""
+    """Make the open key file readable by the users who can write to ``directory``.
+
+    Errors are ignored, because some mounts have fixed owners and modes.
+    """
     status = directory.stat()
     mode = 0o600
     with suppress(OSError):
@@ -88,7 +94,7 @@ def _share_with_writers(descriptor: int, directory: Path) -> None:
 
 def key_for(address: Address, keys: MemberKeys | None, settings: TrainerSettings) -> MemberKeys | None:
     """Return ``keys``, unless they are the launcher's and the script has chosen a server without keys."""
-    if keys is None or not is_job_key(keys) or _is_launchers(address, settings):
+    if keys is None or not is_job_key(keys) or _is_launcher_lighthouse(address, settings):
         return keys
     return None if probe_access(address.host, address.port) in (Access.OPEN, Access.UNKNOWN) else keys
 
@@ -97,7 +103,7 @@ def find_job_key(
     address: Address, where: str, directory: str, settings: TrainerSettings, timeout_s: float
 ) -> MemberKeys | None:
     """For a trainer that was started by hand, return the key in ``directory`` if the lighthouse needs it."""
-    if _is_launchers(address, settings) and settings.lighthouse_file:
+    if _is_launcher_lighthouse(address, settings) and settings.lighthouse_file:
         return None
     deadline = time.monotonic() + timeout_s
     while (access := probe_access(address.host, address.port)) is Access.UNKNOWN:
@@ -117,7 +123,7 @@ def find_job_key(
     return keys
 
 
-def _is_launchers(address: Address, settings: TrainerSettings) -> bool:
+def _is_launcher_lighthouse(address: Address, settings: TrainerSettings) -> bool:
     own = settings.lighthouse
     return own is not None and current_address(own.host, own.port) == current_address(
         address.host, address.port

@@ -1,6 +1,11 @@
-"""Tracks the key of the job that the lease names, and creates one for a new job.
+"""Gives a launcher the key of the job that it joins, or creates one if it starts a new job.
 
-Each lease record holds the key's public part. A takeover keeps the key, so a job without one stays open.
+The *job key* admits a job's processes to its lighthouse (the coordination server), and is stored in the
+checkpoint directory. So is the *lease*, a series of records that name the launcher that hosts the lighthouse.
+Each record holds the key's public part, which shows whether the stored key is that job's.
+
+A launcher that takes over the lighthouse keeps the key, so a job without one stays *open* to any client. A
+*guest* key may only read the status.
 """
 
 from __future__ import annotations
@@ -23,7 +28,9 @@ def single_node_key() -> MemberKeys | None:
 
 
 class LeaseKey:
-    """Use it on the thread that accesses the lease. Other threads may read ``keys``.
+    """One launcher's current key.
+
+    Use it on the thread that accesses the lease. Other threads may read ``keys``.
 
     Attributes:
         keys: the credentials for the lighthouse, or None if it is open. A guest's until the key is readable.
@@ -35,8 +42,9 @@ class LeaseKey:
         self.is_final = is_final or not has_curve()
         self._last: LeaseRecord | None = None
         self._proposed: dict[str, MemberKeys] = {}
-        """By job. A write that reported an error may still have created the record."""
+        """The new keys by job. A write that reported an error may still have created their record."""
         self._store_at = 0
+        """The lease number from which ``store`` writes the key again."""
 
     @property
     def public(self) -> str:
@@ -60,13 +68,20 @@ class LeaseKey:
         self._last = record
 
     def store(self, directory: Location, number: int) -> None:
-        """Call this after writing a record. After an error, the next call retries."""
+        """Write the key to the directory if that is due. After an error, the next call retries.
+
+        Call this after writing the lease record with this ``number``.
+        """
         if self.keys is not None and number >= self._store_at:
             with suppress(OSError):
                 store_job_key(directory, self.keys)
                 self._store_at = number + STORE_EVERY
 
     def _find(self, directory: Location, record: LeaseRecord) -> MemberKeys | None:
+        """Return the key that ``record`` names, or None if it is not available.
+
+        Raises ``OSError`` if the job keeps renewing its lease, but this user may not read its key.
+        """
         keys = self._proposed.get(record.job)
         if keys is None or keys.public != record.key:
             try:

@@ -131,6 +131,7 @@ class ManagerOptions(MemberOptions):
 
 
 def provenance_of(settings: TrainerSettings) -> Provenance:
+    """Return the launch, replica group and restart attempt to which this trainer belongs."""
     attempt = (
         f"{settings.run_id}#{settings.restart_count or 0} {settings.master_port}" if settings.run_id else ""
     )

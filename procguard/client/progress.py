@@ -182,8 +182,10 @@ class Reporter:
             self._sent_at = {}
         if step is not None:
             self.send_step(int(step))
+        elif arm_agent_timeout:
+            self.send(INTERVAL_S, progress=1)
         else:
-            self.send(INTERVAL_S, **({"progress": 1} if arm_agent_timeout else {}))
+            self.send(INTERVAL_S)
         if self._has_guard:
             _heartbeat().keep_alive(allow_first=arm_guard_timeout)
 
@@ -214,10 +216,10 @@ class Reporter:
             return False
         self._sent_at[kind] = now
         self.watch_compiler()
-        while (
-            self.channel.has_supervisor and state is not self._state()
-        ):  # another thread may change the state
-            state = self.last_sent_state = self._state()
+        # Repeat if another thread has changed the state during the send.
+        while self.channel.has_supervisor and state is not self._state():
+            state = self._state()
+            self.last_sent_state = state
             restart_timeout_s = max((manager.restart_after_s for manager in self._managers()), default=None)
             paused = int(state is Signal.PAUSE)
             waiting = int(state is Signal.WAIT)
@@ -240,7 +242,7 @@ class Reporter:
             self.start_thread()
 
     def send_unsent_step(self) -> None:
-        """The rate limit must not hide the last step before a pause or an exit."""
+        """Send the step that the rate limit held back, which may be the last before a pause or an exit."""
         step = self._unsent_step
         if step is not None and self.channel.has_agent and self._pid == os.getpid():
             self._unsent_step = None
@@ -258,7 +260,8 @@ class Reporter:
         has_progressed, self.has_progressed = self.has_progressed, False
         self.send_unsent_step()
         self.send_state_if_changed()
-        if is_paused_or_waiting := self._state() is not Signal.RESUME:
+        is_paused_or_waiting = self._state() is not Signal.RESUME
+        if is_paused_or_waiting:
             self.send(REPEAT_S, is_state=True)
         if self._has_guard and (has_progressed or is_paused_or_waiting):
             _heartbeat().keep_alive(allow_first=False)
@@ -303,7 +306,8 @@ class ManagerProgress:
 
         Applies once the peers have continued training without this replica, which is evidence of a hang.
         """
-        reporter = self._reporter = _reporter(os.getpid())
+        reporter = _reporter(os.getpid())
+        self._reporter = reporter
         self._key = weakref.ref(self, reporter.managers.discard)
         reporter.managers.add(self._key)
         reporter.is_done = False
@@ -343,7 +347,8 @@ _compilations: list[ExitStack] = []
 
 
 def _compilation_begins(*arguments: object) -> None:
-    _compilations.append(stack := ExitStack())
+    stack = ExitStack()
+    _compilations.append(stack)
     stack.enter_context(slow_work("compilation"))
 
 
@@ -354,6 +359,7 @@ def _compilation_ends(*arguments: object) -> None:
 
 @lru_cache(maxsize=1)
 def _reporter(pid: int) -> Reporter:
+    """Return this process's reporter. ``pid`` is the cache key, so that a forked child gets its own."""
     return Reporter()
 
 

@@ -49,12 +49,15 @@ class _ExitCode:
 
     @staticmethod
     def _put(descriptor: Any) -> None:
+        """Set ``SystemExit.code``. A built-in type rejects ``setattr``, so write to the type's dict."""
         (attributes,) = gc.get_referents(vars(SystemExit))
         attributes["code"] = descriptor
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(SystemExit))
 
 
 class ScriptExit:
+    """Collects the facts about the script's exit. ``script_exit`` is the process's one instance."""
+
     def __init__(self) -> None:
         self._outermost: FrameType | None = None
         self._has_returned = False
@@ -62,7 +65,7 @@ class ScriptExit:
         self._exit_functions: list[Any] = []
 
     def watch(self) -> None:
-        """Call while the script runs, before training."""
+        """Start watching for the script's exit. Call this while the script runs, before training."""
         if self._outermost is None:
             atexit.register(self._read_frame)
             self._code.install()
@@ -89,7 +92,10 @@ class ScriptExit:
         return Ending.SUCCESS if True in requests else Ending.UNKNOWN
 
     def _read_frame(self) -> None:
-        """Also release the frame, which would keep the script's globals from being finalized."""
+        """Record whether the script's outermost frame has returned.
+
+        Also release the frame, which would keep the script's globals from being finalized.
+        """
         if (frame := self._outermost) is not None:
             self._has_returned = dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_")
             self._outermost = None

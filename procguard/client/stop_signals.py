@@ -118,6 +118,7 @@ _handled: set[int] = set()
 
 
 def _is_unclaimed(number: int) -> bool:
+    """Return whether ProcGuard may handle a signal, because no other code has a use for it."""
     if number == signal.SIGALRM:  # a script's watchdog may rely on its default action
         return False
     handler = signal.getsignal(number)

@@ -36,9 +36,10 @@ _crashed = threading.Event()
 
 def install_exit_hook() -> None:
     """Permanently install the ``sys.excepthook`` that sets the exit code."""
-    global _previous_hook
+    global _previous_hook  # noqa: PLW0603 - the hook is process-wide
     if _previous_hook is None:
-        _previous_hook, sys.excepthook = sys.excepthook, _print_and_exit
+        _previous_hook = sys.excepthook
+        sys.excepthook = _print_and_exit
 
 
 def has_crashed() -> bool:

@@ -47,7 +47,10 @@ class WriterElection:
         return not self._earlier or (all(map(self._has_exited, self._earlier)) and not self._is_written())
 
     def is_first_alive(self) -> bool:
-        """Return whether this replica logs and saves the final model. A member that left gracefully has."""
+        """Return whether this replica logs and saves the final model.
+
+        It replaces only members that have failed. One that left gracefully has already done that work.
+        """
         return self.has_written or all(self._has_exited(peer, failures_only=True) for peer in self._earlier)
 
     def await_writer(self, timeout: timedelta) -> None:
@@ -66,8 +69,8 @@ class WriterElection:
 
     def _has_exited(self, peer: Participant, *, failures_only: bool = False) -> bool:
         for notice in self._manager.failures():
-            is_its = notice.replica_id == peer.replica_id and notice.incarnation >= peer.incarnation
-            if is_its and not (failures_only and notice.left_in_good_order):
+            is_about_peer = notice.replica_id == peer.replica_id and notice.incarnation >= peer.incarnation
+            if is_about_peer and not (failures_only and notice.left_in_good_order):
                 return True
         return not self._manager.receives_peer_failures() and not any(
             (member.replica_id, member.incarnation) == (peer.replica_id, peer.incarnation)

@@ -21,7 +21,8 @@ from procguard.agent.plan import UNLIMITED_RESTARTS, GroupPlacement, JobPlan
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import LEAVE_TIMEOUT_S
-from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.client.rendezvous.node_options import NodeOptions
 from procguard.client.rendezvous.rounds import Rendezvous, Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
 from procguard.errors import LighthouseUnreachable, ProcGuardError

@@ -18,7 +18,7 @@ from procguard.agent.node import loop as reporter
 from procguard.client import departure
 from procguard.client.membership import lighthouse_client
 from procguard.client.membership.session import ToLighthouse
-from procguard.client.rendezvous import lighthouse_rendezvous, standalone
+from procguard.client.rendezvous import lighthouse_rendezvous, standalone, store_client
 from procguard.client.rendezvous.session import NodeSession
 from procguard.client.rendezvous.session_thread import RECEIVE_MAX, SessionThread
 from procguard.wire import codec
@@ -199,6 +199,7 @@ def virtual_system(clock: VirtualClock) -> Iterator[None]:
         (lighthouse_rendezvous, "time", time),
         (lighthouse_rendezvous, "SessionThread", _Conversation),
         (lighthouse_rendezvous, "ReservedPort", held_port),
+        (store_client, "time", time),
         (standalone, "ReservedPort", held_port),
         (round_calls, "JobThread", JobThread),
         (reporter, "time", time),

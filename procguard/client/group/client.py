@@ -188,18 +188,20 @@ class GroupClient:
             QuorumAbandoned: the replica is stopping and no longer needs a quorum, so it withdrew the request.
             ReplicaGroupLost: another rank has exited.
         """
-        wait = _Stopwatch(self._clock)
+        stopwatch = _Stopwatch(self._clock)
         with self._lock:
             self._waiting = None
             self._step = participant.step
             self._member.set_request_count(participant.round)
-            known = self._last_quorum if can_reuse else None
-            stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
+            reusable = self._last_quorum if can_reuse else None
+            reusable_id = (
+                StandingId(reusable.quorum.quorum_id, reusable.quorum.formation) if reusable else None
+            )
 
             def request() -> RankRequest:
-                ttl_s = max(0.0, timeout_s - wait.elapsed_s())
+                ttl_s = max(0.0, timeout_s - stopwatch.elapsed_s())
                 current = participant._replace(incarnation=self._member.incarnation)
-                cached = stands if current.incarnation == participant.incarnation else None
+                cached = reusable_id if current.incarnation == participant.incarnation else None
                 return RankRequest(
                     self._group_rank, ttl_s, epoch, current, self._last_decision, cached, self._reused_round
                 )
@@ -208,8 +210,8 @@ class GroupClient:
                 if self._rank_left_error is not None:
                     raise self._rank_left_error
                 if self._waiting is None or self._waiting.ranks:
-                    self._check_rejoin(wait)
-                return timeout_s - wait.elapsed_s()
+                    self._check_rejoin(stopwatch)
+                return timeout_s - stopwatch.elapsed_s()
 
             def match_reply(message: GroupMessage) -> GroupFormed | None:
                 if isinstance(message, GroupWithdrew) and message.round == participant.round:
@@ -222,10 +224,11 @@ class GroupClient:
                     return None
                 if isinstance(message, GroupReusesQuorum):
                     self._reused_round = message.round
-                    return known
+                    return reusable
                 return message if message.epoch >= epoch else None
 
-            formed = self._last_quorum = self._run_request(request, match_reply, remaining_s)
+            formed = self._run_request(request, match_reply, remaining_s)
+            self._last_quorum = formed
         if formed is None:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
         if self._eviction is not None:
@@ -249,14 +252,14 @@ class GroupClient:
             ReplicaGroupLost: another rank has exited.
             VotesMissing: there was no decision in time.
         """
-        wait = _Stopwatch(self._clock)
-        (extended_timeout_s, error, step_s) = limits or VoteWait()
+        stopwatch = _Stopwatch(self._clock)
+        extended_timeout_s, error, step_s = limits or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
         is_blocked = False
 
         def request() -> Vote:
             nonlocal is_blocked
-            if error and wait.elapsed_s() > BLOCKED_REPORT_S + step_s:
+            if error and stopwatch.elapsed_s() > BLOCKED_REPORT_S + step_s:
                 if not is_blocked:
                     _log.warning(
                         "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
@@ -271,28 +274,28 @@ class GroupClient:
         def remaining_s() -> float:
             if self._rank_left_error is not None and self._clock() > self._rank_left_at + DECISION_GRACE_S:
                 raise self._rank_left_error
-            self._check_rejoin(wait)
+            self._check_rejoin(stopwatch)
             if not self._is_peer_ahead():
-                return max(timeout_s, extended_timeout_s) - wait.elapsed_s()
+                return max(timeout_s, extended_timeout_s) - stopwatch.elapsed_s()
             if (
                 is_blocked
                 and step_s
-                and wait.elapsed_s() > BLOCKED_RESTART_S + BLOCKED_RESTART_STEPS * step_s
+                and stopwatch.elapsed_s() > BLOCKED_RESTART_S + BLOCKED_RESTART_STEPS * step_s
             ):
                 raise ReplicaGroupLost(
                     f"rank {self._group_rank} of replica {self._name} {blocked}; restart all of its ranks"
                 )
-            return timeout_s - wait.elapsed_s()
+            return timeout_s - stopwatch.elapsed_s()
 
         with self._lock:
-            verdict = self._run_request(request, match_reply, remaining_s)
-            if verdict is None:
+            decision = self._run_request(request, match_reply, remaining_s)
+            if decision is None:
                 raise VotesMissing(
                     f"the ranks of replica {self._name} did not all vote on a step within "
-                    f"{wait.elapsed_s():.0f} s: restart the group"
+                    f"{stopwatch.elapsed_s():.0f} s: restart the group"
                 )
-            self._last_decision = verdict
-        return verdict.commits
+            self._last_decision = decision
+        return decision.commits
 
     def on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         """Record that the lighthouse evicted this replica, so that the next call rejoins. Thread-safe."""
@@ -304,7 +307,9 @@ class GroupClient:
         ``vote`` raises only after ``DECISION_GRACE_S``: if the other rank exited because training is
         complete, the final commit decision may still be in flight to this rank.
         """
-        self._rank_left_error, self._rank_left_at = error, self._clock()
+        now = self._clock()
+        self._rank_left_error = error
+        self._rank_left_at = now
         self._wakeup.wake()
 
     def abort(self, error: Exception) -> None:
@@ -323,14 +328,15 @@ class GroupClient:
     def _is_peer_ahead(self) -> bool:
         return (self._member.peer_step or 0) > self._step
 
-    def _check_rejoin(self, wait: _Stopwatch) -> None:
+    def _check_rejoin(self, stopwatch: _Stopwatch) -> None:
+        """Raise if the other ranks have not rejoined in time after an eviction, and a restart is safe."""
         if (eviction := self._eviction) is None:
             return
-        wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
+        stopwatch.evicted_after_s = min(stopwatch.evicted_after_s, stopwatch.elapsed_s())
         limit_s = max(
             REJOIN_WAIT_S, self.slow_rank_timeout_s if eviction.cause.kind is CauseKind.STALLED else 0.0
         )
-        if wait.elapsed_s() > wait.evicted_after_s + limit_s and self._is_peer_ahead():
+        if stopwatch.elapsed_s() > stopwatch.evicted_after_s + limit_s and self._is_peer_ahead():
             raise ReplicaGroupLost(
                 f"replica group {self._name} has failed ({eviction.cause}), and some ranks did not return "
                 f"within {limit_s:g} s; restart all of its ranks"
@@ -383,7 +389,8 @@ class GroupClient:
             if address == self._address:
                 return
             self._transport.close()
-        self._address, self._transport = address, self._connect(*address)
+        self._transport = self._connect(*address)
+        self._address = address
 
     def _receive(self, transport: MemberTransport, timeout_s: float) -> list[GroupMessage]:
         if transport.wait(max(0.0, timeout_s), (self._wakeup.fileno(),)):

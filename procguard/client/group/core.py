@@ -93,7 +93,8 @@ class GroupCore:
     ) -> None:
         self._decisions = decisions or DecisionLog()
         self._token = token
-        self._first_incarnation = self._incarnation = incarnation
+        self._first_incarnation = incarnation
+        self._incarnation = incarnation
         self._size = size
         self._pending: dict[int, _PendingRequest] = {}
         self._last_reply: _QuorumReply | None = None

@@ -1,5 +1,8 @@
 """A write-ahead log of the group server's latest decisions, which outlives the server.
 
+The *group server* merges the quorum requests and commit votes of one replica's ranks. It decides both once
+per *round*, which is one attempt at a training step.
+
 A server can be killed after its reply has reached only some ranks. Those ranks may then wait for the others
 in a collective, where they send nothing from which the next server could learn the decision.
 """
@@ -13,7 +16,11 @@ from procguard.wire.messages import Incarnation, Participant, StopScope
 
 _COMMIT, _QUORUM = range(2)
 _OUTCOMES = 4
-"""An entry is ``round * _OUTCOMES + outcome``. It is one word, so that a kill cannot tear it."""
+"""An entry is ``round * _OUTCOMES + outcome``. It is one word, so that a kill cannot tear it.
+
+The outcome of a vote is 1 to commit and 0 to discard. That of a quorum request is the ``StopScope`` with
+which it was withdrawn, or ``StopScope.NONE`` if the last quorum is reused.
+"""
 
 
 class Words(Protocol):

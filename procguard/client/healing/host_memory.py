@@ -1,5 +1,7 @@
 """Allocates the arrays that a heal receives, within the memory budget of the snapshots.
 
+In a *heal*, a replica downloads a peer's training state, and so briefly holds two copies of it.
+
 An array that exceeds the budget is backed by a temporary file, whose pages the kernel can evict. The whole
 state is thus still verified before any of it is loaded. If the disk is full too, the array stays in memory,
 because a replica that does not heal can never train.
@@ -38,7 +40,10 @@ class HostMemory:
         self._has_disk = True
 
     def place(self, empty: Any) -> tuple[Any, memoryview]:
-        """See ``stream.Place``."""
+        """Decide where a new, untouched NumPy array or tensor lives. This is a ``stream.Place`` function.
+
+        Returns ``empty`` or a file-backed replacement, and the memory into which to write its contents.
+        """
         if empty.nbytes >= SPILLED_BYTES_MIN and self._has_disk:
             try:
                 if not self._fits(empty.nbytes):
@@ -50,6 +55,7 @@ class HostMemory:
         return in_memory(empty)
 
     def _fits(self, length: int) -> bool:
+        """Take ``length`` bytes from the memory budget, and return whether that was possible."""
         if length > self._granted_bytes:
             ranks = LOCAL_WORLD_SIZE.read(os.environ)
             ranks = ranks if isinstance(ranks, int) else 1
@@ -61,6 +67,7 @@ class HostMemory:
         return True
 
     def _spill(self, empty: Any) -> tuple[Any, memoryview]:
+        """Do the work of ``place`` for an array that goes into a file."""
         if self._file is None:
             _log.warning("Memory is short, so this heal keeps part of the state in %s", tempfile.gettempdir())
         if self._file is None or self._file.free_bytes < empty.nbytes:
@@ -89,5 +96,6 @@ class _SpillFile:
         """Return the private and the shared view of ``length`` unused bytes, which begin at a page."""
         start = len(self._shared) - self.free_bytes
         posix_fallocate(self._file.fileno(), start, length)  # otherwise a full disk would cause SIGBUS
-        self.free_bytes -= length + -length % mmap.PAGESIZE
+        padding = -length % mmap.PAGESIZE
+        self.free_bytes -= length + padding
         return self._private[start : start + length], self._shared[start : start + length]

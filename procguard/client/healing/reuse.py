@@ -1,5 +1,8 @@
 """Finds the arrays of a source's state that this rank already has, such as frozen weights.
 
+``HTTPTransport`` leaves these arrays out when it downloads the state of a peer, the *source*. A *manifest*
+lists a fast checksum and the size of each array (or *buffer*) in a serialized state.
+
 The manifest's fast checksums select the candidates, so that trained weights are not hashed. Those checksums
 can collide, so SHA-256 digests decide. This rank hashes a private copy of each candidate, which stays valid
 whatever the script does to the live array before the state is loaded.
@@ -22,12 +25,18 @@ from procguard.client.healing.sharing import Manifest, manifest_of, validate_man
 from procguard.client.healing.stream import Encoded, chunks, encode_leaf
 
 STATE_BYTES_MIN = 1 << 20
-"""Sending a smaller state costs less than the additional requests."""
+"""The smallest state that is compared.
+
+Sending a smaller state costs less than the additional requests.
+"""
 BATCH_BYTES = 256 << 20
 """How much one request makes the source hash. The answer must come before the request counts as stalled."""
 HASH_CHUNK_BYTES = 4 << 20
 HASH_THREADS = 8
-"""One core hashes more slowly than a fast network transfers."""
+"""The number of threads that hash one array.
+
+One core hashes more slowly than a fast network transfers.
+"""
 
 
 def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: float) -> dict[int, Any]:
@@ -42,19 +51,24 @@ def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: 
         return held
     deadline = time.monotonic() + time_limit_s
     memory = HostMemory()
-    with ThreadPoolExecutor(1, "procguard-compare") as source, own.use_cuda_stream():
-        answer = source.submit(request, MANIFEST_QUERY)
+    with ThreadPoolExecutor(1, "procguard-compare") as requester, own.use_cuda_stream():
+        answer = requester.submit(request, MANIFEST_QUERY)
         arrays = {name: array for (name, _), (array, _) in zip(manifest_of(own), own.buffers(), strict=True)}
         arrays.pop("", None)
         for batch in _batches(validate_manifest(answer.result() or []), arrays):
             if time.monotonic() > deadline:
                 break
-            answer = source.submit(request, format_query(DIGESTS_QUERY, batch))
+            answer = requester.submit(request, format_query(DIGESTS_QUERY, batch))
             copies = {index: _host_copy(arrays[name], memory) for index, name in batch.items()}
-            ours = {index: _digest(copy) for index, copy in copies.items()}
-            if not isinstance(theirs := answer.result(), dict):
+            own_digests = {index: _digest(copy) for index, copy in copies.items()}
+            source_digests = answer.result()
+            if not isinstance(source_digests, dict):
                 break
-            held |= {index: copy for index, copy in copies.items() if theirs.get(index) == ours[index]}
+            held |= {
+                index: copy
+                for index, copy in copies.items()
+                if source_digests.get(index) == own_digests[index]
+            }
     return held
 
 
@@ -70,7 +84,8 @@ def request_digests(
     for batch in _batches(manifest, names):
         if time.monotonic() > deadline:
             break
-        if not isinstance(answer := request(format_query(DIGESTS_QUERY, batch)), dict):
+        answer = request(format_query(DIGESTS_QUERY, batch))
+        if not isinstance(answer, dict):
             break
         digests |= {index: answer[index] for index in batch if type(answer.get(index)) is bytes}
     return digests
@@ -95,6 +110,7 @@ def _digest(array: Any) -> bytes:
 
 
 def _batches(manifest: Manifest, names: Container[str]) -> Iterator[dict[int, str]]:
+    """Yield the manifest's arrays that are in ``names`` as ``{index: name}``, about ``BATCH_BYTES`` each."""
     batch = {}
     batch_bytes = 0
     for index, (name, length) in enumerate(manifest):

@@ -64,6 +64,8 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Publication:
+    """The state that the server currently offers."""
+
     step: int
     encoded: Encoded | None
     """None if only the manifest is available, because this rank is still fetching the arrays from a peer."""
@@ -98,7 +100,8 @@ def parse_query(query: str) -> tuple[str, set[int]]:
     """Return a query's name and the buffer indices in its mask. Raises ``ValueError`` for an unknown one."""
     if query in ("", MANIFEST_QUERY):
         return query, set()
-    if not (found := re.fullmatch(f"({DIGESTS_QUERY}|{OMIT_QUERY})=([0-9a-f]+)", query)):
+    found = re.fullmatch(f"({DIGESTS_QUERY}|{OMIT_QUERY})=([0-9a-f]+)", query)
+    if not found:
         raise ValueError(query)
     bits = f"{int(found[2], 16):b}"
     return found[1], {index for index, bit in enumerate(reversed(bits)) if bit == "1"}
@@ -233,12 +236,14 @@ class CheckpointSource:
     def release(self, connection: socket.socket, *, is_transfer: bool = True) -> None:
         with self._changed:
             self._active_connections.discard(connection)
-            self._finished_transfers += is_transfer
+            if is_transfer:
+                self._finished_transfers += 1
             self._changed.notify_all()
 
     def _decide(
         self, token: str, step: int, is_transfer: bool, needs_digests: bool
     ) -> Publication | Rejection | None:
+        """Return what to serve, or why to reject the request, or None if it must keep waiting."""
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
             return Rejection(403, "the token is invalid or has expired")
@@ -304,7 +309,8 @@ class _RequestHandler(DeadlineRequestHandler):
                 404, "ProcGuard serves checkpoints on this port, and nothing else"
             )
         try:
-            step, wait_s = int(self.headers[STEP_HEADER]), float(self.headers[WAIT_HEADER])
+            step = int(self.headers[STEP_HEADER])
+            wait_s = float(self.headers[WAIT_HEADER])
         except (TypeError, ValueError):
             return self._send_text_response(400, f"{STEP_HEADER} and {WAIT_HEADER} must be numbers")
         token, _, query = self.path[len(PATH_PREFIX) :].partition("?")

@@ -89,11 +89,9 @@ class Unpacker:
             raise _mismatch(path, theirs, _layout(own))
         if not is_packed(value):
             is_tensor = type(own) is type(value) and hasattr(own, "untyped_storage")
-            return (
-                self._reuse_or_move(value, own, value.device)
-                if is_tensor and path.startswith(self._optimizer_path_prefixes)
-                else value
-            )
+            if is_tensor and path.startswith(self._optimizer_path_prefixes):
+                return self._reuse_or_move(value, own, value.device)
+            return value
         # Optimizer state is created lazily, so this rank may have no tensor at this path yet.
         api = dtensor_module()
         example = self._dtensor_by_mesh.get(value["mesh"])
@@ -101,7 +99,7 @@ class Unpacker:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]
         common += [api.Shard(dim) for dim in range(len(value["shape"]))]
-        known = {repr(key): key for key in common} | self._placements
+        known = {repr(placement): placement for placement in common} | self._placements
         if not known.keys() >= set(value["placements"]):
             raise _mismatch(path, theirs, "in a state dict without such placements")
         layout = api.DTensor.from_local(
@@ -121,6 +119,7 @@ class Unpacker:
             own.copy_(fetched)
 
     def _reuse_or_move(self, fetched: Any, own: Any, device: Any) -> Any:
+        """Return ``own`` if ``write`` can fill it from ``fetched``, or else ``fetched`` on ``device``."""
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )

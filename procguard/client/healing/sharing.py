@@ -71,9 +71,12 @@ def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:
                 needed_by.setdefault((name, length), []).append(rank)
     loads = [0] * len(manifests)
     chosen = {}
-    for (name, length), ranks in sorted(needed_by.items(), key=lambda item: (-item[0][1], item[0][0])):
+    largest_first = sorted((-length, name, length) for name, length in needed_by)
+    for _, name, length in largest_first:
+        ranks = needed_by[name, length]
         if len(ranks) > 1:
-            rank = chosen[name] = min(ranks, key=loads.__getitem__)
+            rank = min(ranks, key=loads.__getitem__)
+            chosen[name] = rank
             loads[rank] += length
     return chosen
 

@@ -60,8 +60,10 @@ def state_sums(state: Any, excluded: Collection[str], device_sums: DeviceSums) -
     plain = []
     weighted = []
     for header, sums, rows in _leaf_sums(state, excluded, device_sums, WEIGHTS):
-        plain.append(_hash(header, sums[rows * SUM_BYTES :]))
-        weighted.append(_hash(header + plain[-1], sums[: rows * SUM_BYTES]))
+        weighted_bytes = rows * SUM_BYTES  # the weighted row sums come first
+        plain_hash = _hash(header, sums[weighted_bytes:])
+        plain.append(plain_hash)
+        weighted.append(_hash(header + plain_hash, sums[:weighted_bytes]))
     return Sums(_total(plain), _total(weighted))
 
 
@@ -96,8 +98,8 @@ def _leaf_sums(
         tensors = [value for _, value in on_device]
         # Callers of ``state_sum`` may pass a function that takes no weights.
         sums = device_sums(tensors, ROW_BYTES, weights) if weights else device_sums(tensors, ROW_BYTES)
-        for (header, value), its_sums in zip(on_device, sums, strict=True):
-            yield header, its_sums, value.nbytes // ROW_BYTES
+        for (header, value), tensor_sums in zip(on_device, sums, strict=True):
+            yield header, tensor_sums, value.nbytes // ROW_BYTES
 
 
 def _leaves(value: Any, path: Path, name: str, excluded: Sequence[str]) -> Iterator[tuple[Path, Any]]:

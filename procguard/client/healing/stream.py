@@ -369,7 +369,8 @@ class _Decoder:
         if self._next_length():
             raise _malformed("it holds a buffer that was to be omitted")
         self._fill(memoryview(b""), zlib.crc32, _no_prepare)
-        placeholder = self._arrays_by_index[self._buffers_read - 1] = Omitted(self._buffers_read - 1)
+        placeholder = Omitted(self._buffers_read - 1)
+        self._arrays_by_index[self._buffers_read - 1] = placeholder
         return placeholder
 
     def _bytes(self) -> bytes:

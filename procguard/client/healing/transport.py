@@ -130,7 +130,8 @@ class HTTPTransport:
 
     def advertise(self, host: str) -> None:
         if not self._host_is_given:
-            host = self._host = healing_address(host)
+            host = healing_address(host)
+            self._host = host
             if bind_address(host) != self._source.address and not self._closed:
                 self._source.close()
                 self._source = CheckpointSource(self._port, bind_address(host))
@@ -197,6 +198,12 @@ class HTTPTransport:
         If several ranks need the same array, one of them fetches it from the source and serves it to the
         others. This is a collective call: all of the ranks must make it, and they fail together.
 
+        1. Find the arrays that this rank already holds (see ``reuse``).
+        2. Exchange the lists of the missing arrays (*manifests*) with the neighbors.
+        3. For the arrays that several ranks seem to need, get the source's digests and exchange those too.
+           From them, all ranks derive the same assignment of downloads (see ``sharing``).
+        4. Download this rank's part, serve it to the neighbors, and fetch theirs.
+
         Args:
             neighbors: the ``metadata()`` URLs of all participating ranks, including this one.
             own: this rank's index in ``neighbors``.
@@ -232,7 +239,8 @@ class HTTPTransport:
             self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest, get_digests))
 
         try:
-            own_state, time_limit_s = read_own(), _seconds(timeout) * COMPARISON_FRACTION
+            own_state = read_own()
+            time_limit_s = _seconds(timeout) * COMPARISON_FRACTION
             deadline = time.monotonic() + time_limit_s
             held = find_held(own_state, request, time_limit_s)
             del own_state  # it may hold copies, whose memory the download needs
@@ -249,10 +257,11 @@ class HTTPTransport:
             )
             offer(manifest, digests)
             manifests = [
-                confirmed(its_manifest, get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
-                for neighbor, its_manifest in zip(neighbors, candidates, strict=True)
+                confirmed(candidate, get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
+                for neighbor, candidate in zip(neighbors, candidates, strict=True)
             ]
-            fetcher, names = assign_downloads(manifests), [name for name, _ in manifests[own]]
+            fetcher = assign_downloads(manifests)
+            names = [name for name, _ in manifests[own]]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
             state = download({*omitted, *held})
             arrays = zip(names, encode(state).buffers(), strict=False)
@@ -328,22 +337,28 @@ def healing_address(default: str) -> str:
     Option 2 applies only if ``default`` is the IP address of a local, non-loopback interface. In other
     setups, such as NAT, peers may be able to reach only ``default``.
     """
-    if isinstance(names := HEAL_IFNAME.read(os.environ), str):
-        if (address := select_address(names, interfaces := local_interfaces(), default)) is None:
+    names = HEAL_IFNAME.read(os.environ)
+    if isinstance(names, str):
+        interfaces = local_interfaces()
+        address = select_address(names, interfaces, default)
+        if address is None:
             raise ConfigError(
                 f"{HEAL_IFNAME.name}={names!r} matches no interface that is up and has an address; use one "
                 f"of {', '.join(interfaces)}"
             )
         return address
     for variable, syntax in (("NCCL_SOCKET_IFNAME", ""), ("GLOO_SOCKET_IFNAME", "=")):
-        if (names := os.environ.get(variable, "").strip()) and not bind_address(default):
-            address = select_address(syntax + names, interfaces := local_interfaces(), default)
+        names = os.environ.get(variable, "").strip()
+        if names and not bind_address(default):
+            interfaces = local_interfaces()
+            address = select_address(syntax + names, interfaces, default)
             if address is not None and not bind_address(address) and interface_of(default, interfaces):
                 return address
     return default
 
 
 def _completed(state: Any, arrays: dict[int, Any]) -> Any:
+    """Return ``state`` with each omitted array filled in from ``arrays``, by buffer index."""
     return transform(state, lambda _, leaf: arrays[leaf.buffer] if type(leaf) is Omitted else leaf)
 
 

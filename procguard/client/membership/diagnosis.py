@@ -40,7 +40,8 @@ def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
             return ()
         finally:
             for key in list(selector.get_map().values()):
-                key.data[1].close()
+                _, sock = key.data
+                sock.close()
     return tuple(targets)
 
 
@@ -118,7 +119,8 @@ class Diagnostics:
             for known in self._answers[request.number]:
                 self._send(known)
             return
-        answer = self._answers[request.number] = []
+        answer: list[Diagnosis] = []
+        self._answers[request.number] = answer
         if len(self._answers) > CACHED_ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
 

@@ -63,7 +63,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 LOOPBACK_PREFIXES = ("127.", "::1", "localhost")
-"""Cheaper to test in every step than ``is_loopback``."""
+"""How loopback addresses begin. This is cheaper to test in every step than ``is_loopback``."""
 REPORTED_REQUEST_COUNT_MAX = 2
 """A ``Hello`` reports how many quorums this process has requested: none, one, or "two or more"."""
 WAIT_LOG_AFTER_S = 10.0
@@ -316,6 +316,7 @@ class LighthouseClient:
         return True
 
     def _withdraw_request(self, scope: StopScope, now: float) -> None:
+        """Withdraw the quorum request in order to stop. Raises unless its quorum has already formed."""
         requests = self._requests
         all_wait = requests.quorum_may_never_form and not requests.is_silent
         is_answered = self._run_request(requests.withdraw(scope, now), WITHDRAWAL_TIMEOUT_S)

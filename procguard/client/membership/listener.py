@@ -47,8 +47,8 @@ Process teardown takes 2 ms of CPU time, which would compete with other trainers
 PROGRAM = "from procguard.client.membership.listener import run; run()"
 """The Python source that ``ListenerProcess`` runs.
 
-The caller supplies three arguments: the lighthouse's host, its port, and the IP version ("4", "6", or empty
-if unknown).
+It takes four arguments: the lighthouse's host, its port, the IP version ("4", "6", or empty if unknown), and
+the listener's pub/sub topic in hexadecimal.
 """
 
 
@@ -80,7 +80,8 @@ def main(host: str, port: int, topic: bytes) -> None:
     link_fd, memfd, pidfd, keys_fd = inherited_fds()
     link = ListenerLink(socket.socket(fileno=link_fd))
     logging.getLogger("procguard").addHandler(LinkLog(link))
-    watch = status = None
+    watch = None
+    status = None
     if pidfd != NO_FD:
         watch = ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd))
         status = watch.status

@@ -115,7 +115,9 @@ class ListenerLoop:
         for frame in self._transport.receive(MESSAGES_PER_READ):
             self._receive(frame, now)
         for frame in self._transport.notices(MESSAGES_PER_READ):
-            if (message := self._decode(frame[frame.find(b"\0") + 1 :])) is not None:
+            topic_length = frame.find(b"\0") + 1
+            message = self._decode(frame[topic_length:])
+            if message is not None:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._poll_trainer(now), now))

@@ -106,9 +106,17 @@ class WatchedFd(NamedTuple):
     is_pidfd: bool
 
 
+class _DelayedCall(NamedTuple):
+    due_at: float
+    order: int
+    """Breaks ties in the heap, because functions cannot be compared."""
+    call: Callable[[], None]
+
+
 def _event_sort_key(ready: tuple[selectors.SelectorKey, int]) -> bool:
     """Sort pidfds after links, so that a listener's final messages are read before its exit is handled."""
-    return ready[0].data is not None and ready[0].data.is_pidfd
+    key, _ = ready
+    return key.data is not None and key.data.is_pidfd
 
 
 class ListenerSupervisor:
@@ -150,7 +158,7 @@ class ListenerSupervisor:
         self._closing = False
         self._startup_finished = threading.Event()
         """Set once the listener process is ready or known to be unavailable."""
-        self._delayed: list[tuple[float, int, Callable[[], None]]] = []
+        self._delayed: list[_DelayedCall] = []
         self._order = count()
         self._selector = selector or selectors.DefaultSelector()
         self._wakeup = Wakeup()
@@ -204,7 +212,7 @@ class ListenerSupervisor:
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
         """Schedule a call on the failure-handling thread. Thread-safe."""
         with self._lock:
-            heapq.heappush(self._delayed, (self._clock() + delay_s, next(self._order), call))
+            heapq.heappush(self._delayed, _DelayedCall(self._clock() + delay_s, next(self._order), call))
         self._wake()
 
     def replace_listener(self) -> None:
@@ -287,6 +295,7 @@ class ListenerSupervisor:
         return [slot for slot in self._slots if slot is self._process_slot or not process_is_ready]
 
     def _fill_slots(self) -> None:
+        """Watch new listeners, stop the thread if the process is ready, and restart missing listeners."""
         now = self._clock()
         wanted = self._wanted_slots()
         for slot in self._slots:
@@ -338,7 +347,8 @@ class ListenerSupervisor:
             slot.restart_at for slot in self._wanted_slots() if slot.listener is None and not slot.is_starting
         ]
         with self._lock:
-            times += [when for when, _, _ in self._delayed[:1]]
+            if self._delayed:
+                times.append(self._delayed[0].due_at)
         return min(times, default=inf)
 
     def _timeout_s(self) -> float | None:
@@ -348,9 +358,9 @@ class ListenerSupervisor:
     def _run_due(self) -> None:
         while True:
             with self._lock:
-                if not self._delayed or self._delayed[0][0] > self._clock():
+                if not self._delayed or self._delayed[0].due_at > self._clock():
                     return
-                _, _, call = heapq.heappop(self._delayed)
+                call = heapq.heappop(self._delayed).call
             call()
 
     def _receive(self, slot: ListenerSlot, message: LinkMessage) -> None:

@@ -1,4 +1,8 @@
-"""Lets a single-replica job run without a lighthouse."""
+"""Lets a single-replica job run without a lighthouse.
+
+The lighthouse normally grants a *quorum*, the set of replicas that take a step. With one replica,
+``LoneMembership`` gives the Manager the same answers locally.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,9 @@ class LoneMembership:
     """A local substitute for ``Membership``. Quorums form immediately, and the ranks vote directly."""
 
     incarnation = Incarnation(0, 1)
-    can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
+    can_reuse_quorum = False
+    can_prefetch_state = False
+    is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id = replica_id
@@ -68,23 +74,28 @@ class LoneMembership:
         self._quorum_number = 1
         self._errors_in_a_row = 0
         self._a_rank_had_error = False
-        self._requested_stop = self._agreed_stop = StopScope.NONE
+        self._requested_stop = StopScope.NONE
+        self._agreed_stop = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica. Several ranks agree on a stop in ``vote``."""
         # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
-        self._quorum_number += request.commit_failures > 0
+        if request.commit_failures > 0:
+            self._quorum_number += 1
         stops = request.stops if self.group_world_size == 1 else self._agreed_stop
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         quorum = Quorum(
             QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._review(request)
         )
         is_reusable = self.group_world_size == 1 and not (stops or request.commit_failures)
+        # A nonzero ``formation`` lets the Manager reuse the quorum in later steps.
         return quorum._replace(formation=request.round) if is_reusable else quorum
 
     def _review(self, request: Participant) -> Directive | None:
         """Report a batch that keeps failing. All ranks reach the same conclusion, as with a lighthouse."""
-        report, had_error, self._a_rank_had_error = request.report, self._a_rank_had_error, False
+        report = request.report
+        had_error = self._a_rank_had_error
+        self._a_rank_had_error = False
         assert report is not None
         if self.group_world_size == 1:
             had_error = report.failure is Failure.LOCAL
@@ -97,8 +108,10 @@ class LoneMembership:
         return Directive(bad_batches=(BadBatch(report.batch, text, is_certain),))
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
+        """Return whether all ranks can commit. The same all-reduce shares stop requests and errors."""
         own = [not commits, self._requested_stop, bool(wait and wait.error)]
-        has_failed, stops, had_error = self._ranks.begin_max(own)()
+        wait_for_maxima = self._ranks.begin_max(own)
+        has_failed, stops, had_error = wait_for_maxima()
         self._agreed_stop = StopScope(stops)
         self._a_rank_had_error = bool(had_error)
         return not has_failed
@@ -118,4 +131,7 @@ class LoneMembership:
     def _ignore(self, *arguments: object, **keywords: object) -> None:
         """Do nothing. There is no lighthouse to receive status updates or health metrics (vitals)."""
 
-    record_leave_reason = check_group = update_vitals = leave = _ignore
+    record_leave_reason = _ignore
+    check_group = _ignore
+    update_vitals = _ignore
+    leave = _ignore

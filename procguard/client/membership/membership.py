@@ -90,7 +90,7 @@ class MemberOptions:
     proactive: bool = True
     """Whether to spawn a listener process and be notified of peer failures. If not, a thread listens."""
     progress_timeout_s: float = 0.0
-    """0 if there is none.
+    """How long the trainer may go without progress, or 0 for no limit.
 
     With ``has_auto_timeout``, the lighthouse derives the limit from the step time. This is then the
     collective timeout, which it uses as an upper bound if the replica saves snapshots or checkpoints.
@@ -370,9 +370,8 @@ class Membership:
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, serve_at)
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
-        host, _, port = self._client.lookup(timeout_s, lambda: self._supervisor.incarnation_end).rpartition(
-            ":"
-        )
+        address = self._client.lookup(timeout_s, lambda: self._supervisor.incarnation_end)
+        host, _, port = address.rpartition(":")
         return (host.strip("[]"), int(port)) if host and port.isdecimal() else None
 
     def _start_thread(self) -> Listener:
@@ -427,8 +426,9 @@ def _report_uncaught(
     assert _previous_hook is not None
     try:
         # A KeyboardInterrupt is not sent, because the listener reports it as an exit by SIGINT.
-        for membership in [] if kind is KeyboardInterrupt else list(_memberships):
-            membership.report_uncaught(error)
+        if kind is not KeyboardInterrupt:
+            for membership in list(_memberships):
+                membership.report_uncaught(error)
     finally:
         _previous_hook(kind, error, traceback)
 

@@ -136,9 +136,14 @@ class SharedStatus:
                 words[_SAVE_STATUS] == _SAVE_FAILING,
                 mirror_s,
             )
-        vitals = words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
         return TrainerStatus(
-            phase, words[_PROGRESS], words[_STEP], False, StopScope(words[_STOP_SCOPE]), *vitals
+            phase=phase,
+            saved=saved,
+            compute_us=words[_COMPUTE_US],
+            nonfinite_steps=words[_NONFINITE_STEPS],
+            progress=words[_PROGRESS],
+            step=words[_STEP],
+            stop_scope=StopScope(words[_STOP_SCOPE]),
         )
 
 
@@ -182,7 +187,8 @@ class WatchedProcess:
         """Close the descriptors. The page stays mapped and writable, and the mutex stays held."""
         for fd in self.fds:
             os.close(fd)
-        self.memfd = self.pidfd = None
+        self.memfd = None
+        self.pidfd = None
 
 
 def _create_page() -> tuple[int, int]:

@@ -180,7 +180,9 @@ class Requests:
     def request_quorum(self, participant: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
         """Request a quorum. The result is in ``self.quorum`` once ``done`` is true."""
         self.pending = RequestKind.QUORUM
-        self.quorum = self.waiting = self.drain = None
+        self.quorum = None
+        self.waiting = None
+        self.drain = None
         self._participant = participant
         self._expires_at = now + ttl_s
         return self._start(now)
@@ -233,7 +235,8 @@ class Requests:
 
     def clear_pending(self) -> None:
         self.pending = RequestKind.NONE
-        self._retry.due_at = self._reconnect_at = inf
+        self._retry.due_at = inf
+        self._reconnect_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
         """Handle the listener's report that ``incarnation`` ended during ``epoch``.
@@ -344,9 +347,8 @@ class Requests:
             return  # stale Welcome, requested before the incarnation ended
         self.epoch = welcome.epoch
         if known is not None:  # on a rejoin, also fetch the notifications missed in the meantime
-            welcome = welcome._replace(
-                seq=self._first_welcome[1] if welcome.epoch == self._first_welcome[0] else 0
-            )
+            first_epoch, first_seq = self._first_welcome
+            welcome = welcome._replace(seq=first_seq if welcome.epoch == first_epoch else 0)
         else:
             self._first_welcome = welcome.epoch, welcome.seq
         self.welcome = welcome

@@ -101,6 +101,8 @@ counts as a failure, because the exit status shows only SIGKILL.
 
 
 class TrainerStatus(NamedTuple):
+    """What the listener reads from its trainer for each heartbeat."""
+
     phase: Phase = Phase.STARTING
     progress: int = 0
     step: int = 0
@@ -218,7 +220,8 @@ class ConnectionMonitor:
     """Reconnects to a silent lighthouse with backoff, and reports the outage to the trainer."""
 
     def __init__(self) -> None:
-        self._received_at = self._published_at = 0.0
+        self._received_at = 0.0
+        self._published_at = 0.0
         self._timeout_s = SILENCE_TIMEOUT_S
         self._step: int | None = None
         self._committed_at = -inf
@@ -233,7 +236,8 @@ class ConnectionMonitor:
         return min(self._received_at + self._timeout_s, self._published_at + BROADCAST_TIMEOUT_S)
 
     def start(self, now: float) -> None:
-        self._received_at = self._published_at = now
+        self._received_at = now
+        self._published_at = now
 
     def on_message(self, now: float, *, is_broadcast: bool) -> Effects:
         if self._timeout_s > SILENCE_TIMEOUT_S:
@@ -277,8 +281,10 @@ class NoticeTracker:
     """Tracks the sequence number of the lighthouse's notifications, and requests the missed ones."""
 
     def __init__(self) -> None:
-        self.epoch = self.seq = 0
-        self.resync_at = self.renew_at = inf
+        self.epoch = 0
+        self.seq = 0
+        self.resync_at = inf
+        self.renew_at = inf
 
     def raise_epoch(self, epoch: int) -> None:
         """Switch to ``epoch`` if it is newer. Sequence numbers restart in each epoch."""
@@ -350,7 +356,8 @@ class Session:
         self._exit_report: Obituary | Leave | None = None
         self._exit_report_deadline = inf
         self._step = 0
-        self._uncaught = self._rejection = ""
+        self._uncaught = ""
+        self._rejection = ""
 
     @_event_handler
     def receive(self, message: Message, now: float) -> Effects:
@@ -531,7 +538,8 @@ class Session:
             return
         self.state = SessionState.INACTIVE
         self.is_left_behind = cause.kind is CauseKind.STALLED
-        self._heartbeats.due_at = self._retry.due_at = inf
+        self._heartbeats.due_at = inf
+        self._retry.due_at = inf
         is_only_rank = self._hello is None or self._hello.group_world_size == 1
         if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_only_rank:
             yield ToTrainer(IncarnationEnded(self._notices.epoch, self._claim.incarnation, cause))

@@ -9,7 +9,8 @@ from functools import partial
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.membership import MemberOptions, Membership
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT, RUN_JOB_ID
-from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.client.rendezvous.node_options import NodeOptions
 from procguard.env import Address, TrainerSettings, parse_address, parse_name
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
@@ -68,22 +69,24 @@ def connect(
     if is_shared and run_id in ("", NO_RUN_ID):
         raise UsageError(f"jobs that share a lighthouse need unique IDs, got {run_id!r}. Set --rdzv-id.")
     try:
-        at = parse_address(lighthouse)
-        at = Address(*current_address(at.host, at.port))
+        lighthouse_address = parse_address(lighthouse)
+        lighthouse_address = Address(*current_address(lighthouse_address.host, lighthouse_address.port))
         job_id = parse_name(f"{JOB_PREFIX}{run_id}")
     except UsageError as error:
         raise UsageError(f"{lighthouse_source}: {error}") from None
     name = process_name(os.getpid())
     settings = TrainerSettings.read(environ)
     member = MemberOptions(
-        lighthouse=at,
-        lighthouse_description=f"{at} (from {lighthouse_source})",
+        lighthouse=lighthouse_address,
+        lighthouse_description=f"{lighthouse_address} (from {lighthouse_source})",
         keys=member_keys(settings.keys, name),
         connect_timeout_s=connect_timeout_s,
         job_id=job_id,
         replica_id=name,
     )
-    address = address or local_address_toward(at.host, at.port, connect_timeout_s)
+    address = address or local_address_toward(
+        lighthouse_address.host, lighthouse_address.port, connect_timeout_s
+    )
     join = partial(Membership, member, address)
     options = NodeOptions(
         run_id,
@@ -105,7 +108,11 @@ def connect(
         host=host,
         release=release,
     )
-    worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
+    worker_environment = {
+        "PROCGUARD_LIGHTHOUSE": str(lighthouse_address),
+        "PROCGUARD_JOB_ID": run_id,
+        RUN_JOB_ID: run_id,
+    }
     if settings.keys and not is_shared:
         worker_environment["PROCGUARD_KEYS"] = str(settings.keys)
     return LighthouseRendezvous(

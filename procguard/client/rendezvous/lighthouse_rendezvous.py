@@ -1,24 +1,36 @@
 """Implements ``rounds.Rendezvous`` on top of the lighthouse, the server that coordinates the nodes.
 
 A *run* is the whole job, or one replica of it. A *round* is one completed rendezvous, and each restart of the
-workers begins a new one. ``SessionThread`` sends this node's state to the lighthouse, and ``Membership``
-sends its heartbeats.
+workers begins a new one. A node's agent calls ``join`` to get a round, starts its workers, and reports how
+they end. If the round is canceled, the agent calls ``join`` again.
+
+The protocol itself is in ``NodeSession``. Most methods here follow one pattern: lock the session, change it,
+wake the ``SessionThread`` that sends it to the lighthouse, and wait until the answer has arrived.
+Independently of that, ``Membership`` sends the node's heartbeats.
+
+A node can be outside a round in three ways:
+
+- It is *evicted* if the lighthouse has marked it as failed. ``join`` then registers it again.
+- It is a *spare* if the run is full. ``join`` waits until a place is free.
+- It is *excluded* if it is faulty or drained. ``join`` first *hands over*, which makes the node's snapshots
+  available to the next round, and then waits like a spare.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
 
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.rendezvous.rounds import Node, Round, check_master_reachable, describe_releases
+from procguard.client.rendezvous.assignment import release_mismatch, round_for_node
+from procguard.client.rendezvous.node_options import NodeOptions
+from procguard.client.rendezvous.rounds import Round, check_master_reachable
 from procguard.client.rendezvous.session import SILENCE_TIMEOUT_S, NodeSession, describe_wait
 from procguard.client.rendezvous.session_thread import EvictionObserver, SessionThread
+from procguard.client.rendezvous.store_client import EXCHANGE_TIMEOUT_S, RoundCanceledError, StoreClient
 from procguard.env import Address
 from procguard.errors import (
     LighthouseRejected,
@@ -29,23 +41,21 @@ from procguard.errors import (
 from procguard.system.network.servers import ReservedPort
 from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
-from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, clipped
 from procguard.wire.recovery_messages import AttemptReport
 from procguard.wire.rendezvous_messages import (
-    NOTES_PREFIX,
     CancelCause,
     CancelKind,
     FailureOrigin,
     Finish,
-    HostedReplica,
-    NodeHistory,
     NodeOffer,
+    RoundAssignment,
     RoundReason,
     RunEnd,
-    RunLimits,
     StoreOperation,
 )
+
+__all__ = ["LighthouseRendezvous", "RoundCanceledError"]
 
 _log = logging.getLogger(__name__)
 
@@ -58,39 +68,6 @@ The requested node rank may belong to a crashed node that the lighthouse has not
 POLL_INTERVAL_S = 0.5
 CLOSE_TIMEOUT_S = 3.0
 """How long to wait for the lighthouse to acknowledge the end of a run."""
-EXCHANGE_TIMEOUT_S = 3.0
-
-
-class RoundCanceledError(Exception):
-    """The round was canceled during an operation on its key-value store."""
-
-
-class NodeOptions(NamedTuple):
-    run_id: str
-    name: str
-    address: str
-    local_world_size: int
-    limits: RunLimits
-    node_rank: int | None = None
-    master_port: int = 0
-    """The workers' ``MASTER_PORT`` if this node gets group rank 0. Port 0 selects a free port."""
-    join_timeout_s: float = 600.0
-    connect_timeout_s: float = 60.0
-    """How long the lighthouse may be unresponsive before it is considered unreachable."""
-    needs_node_0: bool = False
-    """Whether every round must include node 0, wherever the lighthouse is."""
-    fixed_address: Address | None = None
-    """Where node 0 starts the lighthouse. Until it has moved from there, every round must include node 0."""
-    keep_alive_s: float = 0.0
-    """A lower bound on the heartbeat timeout of every node in the run. 0 sets no bound."""
-    replica: HostedReplica | None = None
-    """Set if this run's workers form one replica group of a fault-tolerant training job."""
-    waits_as_spare: bool = False
-    """Whether the time as a spare of a full run is exempt from ``join_timeout_s``."""
-    has_default_keep_alive: bool = False
-    launcher: str = ""
-    host: str = ""
-    release: str = ""
 
 
 class LighthouseRendezvous:
@@ -127,25 +104,31 @@ class LighthouseRendezvous:
         self._lighthouse_label = lighthouse_label
         self._become_member = become_member
         self._port: ReservedPort | None = None
+        """Keeps a port free for the workers' ``MASTER_PORT``."""
         self._has_left = False
-        self._spare_at = 0.0
-        self._last_round = self._trained_rounds = 0
+        self._last_spare_at = 0.0
+        """When this node was last seen waiting as a spare. The join timeout counts from then."""
+        self._last_round = 0
+        """The number of this node's last round, or 0 if the node is new or was evicted."""
+        self._trained_rounds = 0
+        """The node's consecutive rounds since its workers first reported a step."""
         self._error: Exception | None = None
-        self._is_ready = False
-        self._supports_exchange: bool | None = None
-        """Whether the lighthouse supports ``exchange_values``. None until it first replies."""
-        self._exchange_lock = threading.Lock()
+        """The error that was passed to ``expel``."""
+        self._is_initialized = False
         self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
         membership = self._membership
         self._session = NodeSession(options.name, membership.token, membership.incarnation, time.monotonic())
         self._session_thread = SessionThread(self._session, connect())
         self._changed = self._session_thread.changed
-        self._is_ready = True
+        """Guards ``_session``, and is notified whenever the session changes."""
+        self._store = StoreClient(self._session_thread, has_left=lambda: self._has_left)
+        self._is_initialized = True
 
-    # --- rounds
+    # --- joining a round
 
     def join(self) -> Round:
+        """Wait for the next round that this node can use, and return it."""
         began_at = time.monotonic()
         offer = self._make_join_request()
         while True:
@@ -156,30 +139,15 @@ class LighthouseRendezvous:
             with self._changed:
                 if self._has_left:  # leaving is also an eviction, which would skip both waits below
                     self._raise_if_join_failed(began_at)
-                offer = offer._replace(last_round=self._last_round, trained_rounds=self._trained_rounds)
-                self._session.request_round(offer, time.monotonic())
-                self._session.last_received_at = time.monotonic()
-                self._session_thread.wake()
-                while self._session.assignment is None and self._session.eviction_cause is None:
-                    self._raise_if_join_failed(began_at)
-                    if self._session.exclusion_reason and not self._session.has_handed_over:
-                        self._hand_over()
-                    else:
-                        self._changed.wait(POLL_INTERVAL_S)
-                if self._session.assignment is not None:
-                    joined = _round_for_node(self._options.name, self._session.assignment)
-                    joined = joined._replace(
-                        absences=tuple(self._session.absences.items()),
-                        release_mismatch=self._release_mismatch(self._session.assignment),
-                    )
-                    self._count_round(joined.number)
+                assignment = self._await_assignment(offer, began_at)
+                if assignment is not None:
                     fixed_host = self._fixed_host()
-                    has_node_0 = not joined.nodes[0].node_rank
-                    if fixed_host and has_node_0:
-                        joined = joined._replace(master_addr=fixed_host)
+                    joined = self._enter_round(assignment, fixed_host)
+                    needs_node_0 = bool(fixed_host) or self._options.needs_node_0
                     # Node 0 may be among the excluded nodes, and then still hosts the lighthouse.
-                    if has_node_0 or joined.excluded or not (fixed_host or self._options.needs_node_0):
+                    if not needs_node_0 or _has_node_0(joined) or joined.excluded:
                         break
+                # Sit out a round without node 0. After an eviction, ``cancel_reason`` is already set.
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)
                     self._changed.wait(POLL_INTERVAL_S)
@@ -196,6 +164,134 @@ class LighthouseRendezvous:
         if reason := self._session.exclusion_reason:
             return f"this node is excluded, because {reason}"
         return describe_wait(self._session.waiting)
+
+    def _await_assignment(self, offer: NodeOffer, began_at: float) -> RoundAssignment | None:
+        """Request a round and wait for it, with the lock held. Return None if an eviction comes first."""
+        offer = offer._replace(last_round=self._last_round, trained_rounds=self._trained_rounds)
+        self._session.request_round(offer, time.monotonic())
+        self._session.last_received_at = time.monotonic()
+        self._session_thread.wake()
+        while self._session.assignment is None and self._session.eviction_cause is None:
+            self._raise_if_join_failed(began_at)
+            if self._session.exclusion_reason and not self._session.has_handed_over:
+                self._hand_over()
+            else:
+                self._changed.wait(POLL_INTERVAL_S)
+        return self._session.assignment
+
+    def _enter_round(self, assignment: RoundAssignment, fixed_host: str) -> Round:
+        """Record that this node is in a new round, and return its view of that round."""
+        joined = round_for_node(self._options.name, assignment)._replace(
+            absences=tuple(self._session.absences.items()),
+            release_mismatch=release_mismatch(self._options, assignment),
+        )
+        self._count_round(joined.number)
+        if fixed_host and _has_node_0(joined):
+            return joined._replace(master_addr=fixed_host)
+        return joined
+
+    def _count_round(self, number: int) -> None:
+        if self._trained_rounds and number == self._last_round + 1:
+            self._trained_rounds += 1
+        else:
+            self._trained_rounds = 0
+        self._last_round = number
+
+    def _fixed_host(self) -> str:
+        """Return node 0's host from the command line, or "" if none was given or the lighthouse has moved.
+
+        After another node has taken over the lighthouse, a new node 0 may be anywhere.
+        """
+        fixed = self._options.fixed_address
+        return fixed.host if fixed and Address(*current_address(fixed.host, fixed.port)) == fixed else ""
+
+    def _hand_over(self) -> None:
+        """Run the ``hand_over`` callback of this excluded node, and report that it has returned.
+
+        Call this with the lock held. The lock is released during the callback.
+        """
+        reason = self._session.exclusion_reason
+        self._changed.release()
+        try:
+            _log.warning("This node is excluded, because %s. It stays idle unless the job needs it", reason)
+            self.hand_over()
+        finally:
+            self._changed.acquire()
+        self._session.handed_over(time.monotonic())
+        self._session_thread.wake()
+
+    def _make_join_request(self) -> NodeOffer:
+        """Reserve a new master port unless one is configured, and return this node's request for a round."""
+        options = self._options
+        if self._port is not None:
+            self._port.close()
+        self._port = None if options.master_port else ReservedPort()
+        port = self._port.port if self._port else options.master_port
+        if self._has_left and self._port is not None:  # leave() may have closed only the previous port
+            self._port.close()
+        return NodeOffer(
+            options.address,
+            port,
+            options.local_world_size,
+            options.node_rank,
+            options.limits,
+            options.keep_alive_s,
+            options.replica,
+            options.has_default_keep_alive,
+            options.launcher,
+            options.host,
+            release=options.release,
+        )
+
+    def _rejoin_if_evicted(self) -> None:
+        if self._session.eviction_cause is None or self._has_left:
+            return
+        _log.warning("Rejoining the job: %s", self._session.cancel_reason)
+        self._membership.leave(step=0)
+        try:
+            self._membership = self._become_member(self._observer)
+        except LighthouseUnreachable:
+            if self._error is None:
+                raise
+            raise self._error from None  # it explains why the lighthouse is gone
+        with self._changed:
+            self._last_round = 0
+            self._session.rejoined(self._membership.token, self._membership.incarnation)
+        if self._has_left:  # another thread called leave() during the rejoin
+            self._membership.leave(step=0)
+
+    def _raise_if_join_failed(self, began_at: float) -> None:
+        """Raise if the ``join`` that started at ``began_at`` must stop waiting. Needs the lock."""
+        session = self._session
+        options = self._options
+        now = time.monotonic()
+        if self._has_left:
+            raise RendezvousClosed(f"this node has left run {self.run_id!r}")
+        if session.is_answered and session.end is not RunEnd.OPEN:
+            text = f"run {self.run_id!r} has {session.end.name.lower()}: {session.end_reason}"
+            raise RendezvousClosed(text, succeeded=session.end is RunEnd.SUCCEEDED)
+        if (
+            session.rejection is not None
+            and now - session.first_rejected_at > REJECTION_RETRY_S + options.keep_alive_s
+        ):
+            raise LighthouseRejected(
+                f"the lighthouse at {self._lighthouse_label} rejected this node: {session.rejection.text}"
+            )
+        silent_s = now - session.last_received_at
+        if silent_s > options.connect_timeout_s:
+            raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
+        may_wait = options.waits_as_spare or session.has_handed_over
+        if may_wait and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
+            self._last_spare_at = now
+        began_at = max(began_at, self._last_spare_at)
+        if now - began_at > options.join_timeout_s and session.is_answered:
+            why = self.wait_reason()
+            session.request_round(None, now)
+            raise RendezvousTimeout(
+                f"rendezvous {self.run_id!r} timed out after {now - began_at:.0f} s: {why}"
+            )
+
+    # --- during a round
 
     def cancel_reason(self) -> str:
         return self._session_thread.cancel_reason
@@ -216,6 +312,7 @@ class LighthouseRendezvous:
             return self._session.end is RunEnd.OPEN
 
     def restart_for(self, purpose: str) -> None:
+        """End the round on all nodes for a ``purpose``, such as a drain. That does not count as a failure."""
         with self._changed:
             self._session.restart_for(purpose, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
@@ -236,12 +333,18 @@ class LighthouseRendezvous:
             self._session.record_origin(origin)
 
     def record_attempt(self, report: AttemptReport) -> None:
+        """Set what the next ``join`` reports about the last attempt, for the recovery policy."""
         with self._changed:
             self._session.record_attempt(report)
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
+        """Report the workers' step, and the step of the peer's snapshot that this node has a copy of.
+
+        ``is_saved`` is whether the job has a checkpoint that is as recent as these copies.
+        """
         with self._changed:
-            self._trained_rounds = self._trained_rounds or int(step > 0)
+            if step > 0 and not self._trained_rounds:
+                self._trained_rounds = 1
             self._session.record_steps(step, mirrored_step, is_saved=is_saved)
 
     @property
@@ -288,57 +391,12 @@ class LighthouseRendezvous:
         *,
         timeout_s: float,
     ) -> tuple[tuple[bytes, ...], int]:
-        """Run an operation on the current round's key-value store, which all nodes share.
-
-        Returns ``(values, counter)``: the values that a GET read, and the counter after an ADD.
-
-        Raises:
-            RoundCanceledError: the round was canceled, so the awaited keys may never be set.
-            TimeoutError: a key was not set in time.
-        """
-        deadline = time.monotonic() + timeout_s
-        with self._changed:
-            self._session.request_store(operation, keys, values, amount, time.monotonic())
-            self._session_thread.wake()
-            while (answer := self._session.store_answer) is None:
-                wait_s = deadline - time.monotonic()
-                if self._has_left or self._session.eviction_cause:
-                    raise RoundCanceledError("this node is no longer part of the job")
-                if wait_s <= 0:
-                    raise TimeoutError(f"no value for {', '.join(keys)} within {timeout_s:g} s")
-                self._changed.wait(wait_s)
-        if answer.round_over:
-            raise RoundCanceledError(self._session_thread.cancel_reason or answer.problem)
-        if answer.problem:
-            raise LighthouseRejected(f"the rendezvous store rejected the request: {answer.problem}")
-        return answer.values, answer.amount
+        """Run an operation on the current round's key-value store. See ``StoreClient.request``."""
+        return self._store.request(operation, keys, values, amount, timeout_s=timeout_s)
 
     def exchange_values(self, topic: str, value: bytes) -> tuple[bytes, ...] | None:
-        """Publish this node's ``value`` under ``topic``, and return the nonempty values of all nodes.
-
-        This also works after a round has ended. Returns None if the lighthouse is unreachable or does not
-        support this operation.
-        """
-        session = self._session
-        with self._exchange_lock, self._changed:
-            has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # After a lighthouse restart, send this request only if the lighthouse is known to support it. A
-            # lighthouse without support for it might cancel the round.
-            if (
-                self._has_left
-                or self._supports_exchange is False
-                or (has_restarted and not self._supports_exchange)
-            ):
-                return None
-            session.request_store(StoreOperation.SET, (NOTES_PREFIX + topic,), (value,), 0, time.monotonic())
-            self._session_thread.wake()
-            self._changed.wait_for(
-                lambda: session.store_answer or self._has_left or session.eviction_cause, EXCHANGE_TIMEOUT_S
-            )
-            if (answer := session.store_answer) is None:
-                return None
-            self._supports_exchange = bool(answer.amount)
-            return answer.values if self._supports_exchange else None
+        """Publish a value, and return the values of all nodes. See ``StoreClient.exchange_values``."""
+        return self._store.exchange_values(topic, value)
 
     # --- shutdown
 
@@ -378,107 +436,10 @@ class LighthouseRendezvous:
 
     def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         # An eviction during __init__ can be ignored, because the lighthouse repeats it in its first reply.
-        if self._is_ready:
+        if self._is_initialized:
             with self._changed:
                 self._session.record_eviction(incarnation, cause)
             self._session_thread.wake()
-
-    def _count_round(self, number: int) -> None:
-        continues = self._trained_rounds and number == self._last_round + 1
-        self._last_round, self._trained_rounds = number, self._trained_rounds + 1 if continues else 0
-
-    def _release_mismatch(self, formed: rendezvous_messages.RoundAssignment) -> str:
-        releases = {node.name: node.offer.release for node in formed.nodes}
-        # An earlier lighthouse drops all versions. That points to a node only if a launcher hosts it.
-        if not releases[self.name] and self._options.launcher:
-            releases = {self.name: self._options.release, "the node that hosts the lighthouse": ""}
-        return describe_releases(releases)
-
-    def _fixed_host(self) -> str:
-        """Return node 0's host from the command line. After a takeover, a new node 0 may be anywhere."""
-        fixed = self._options.fixed_address
-        return fixed.host if fixed and Address(*current_address(fixed.host, fixed.port)) == fixed else ""
-
-    def _hand_over(self) -> None:
-        """Call this with the lock held."""
-        reason = self._session.exclusion_reason
-        self._changed.release()
-        try:
-            _log.warning("This node is excluded, because %s. It stays idle unless the job needs it", reason)
-            self.hand_over()
-        finally:
-            self._changed.acquire()
-        self._session.handed_over(time.monotonic())
-        self._session_thread.wake()
-
-    def _make_join_request(self) -> NodeOffer:
-        options = self._options
-        if self._port is not None:
-            self._port.close()
-        self._port = None if options.master_port else ReservedPort()
-        port = self._port.port if self._port else options.master_port
-        if self._has_left and self._port is not None:  # leave() may have closed only the previous port
-            self._port.close()
-        return NodeOffer(
-            options.address,
-            port,
-            options.local_world_size,
-            options.node_rank,
-            options.limits,
-            options.keep_alive_s,
-            options.replica,
-            options.has_default_keep_alive,
-            options.launcher,
-            options.host,
-            release=options.release,
-        )
-
-    def _rejoin_if_evicted(self) -> None:
-        if self._session.eviction_cause is None or self._has_left:
-            return
-        _log.warning("Rejoining the job: %s", self._session.cancel_reason)
-        self._membership.leave(step=0)
-        try:
-            self._membership = self._become_member(self._observer)
-        except LighthouseUnreachable:
-            if self._error is None:
-                raise
-            raise self._error from None  # it explains why the lighthouse is gone
-        with self._changed:
-            self._last_round = 0
-            self._session.rejoined(self._membership.token, self._membership.incarnation)
-        if self._has_left:  # another thread called leave() during the rejoin
-            self._membership.leave(step=0)
-
-    def _raise_if_join_failed(self, began_at: float) -> None:
-        session = self._session
-        options = self._options
-        now = time.monotonic()
-        if self._has_left:
-            raise RendezvousClosed(f"this node has left run {self.run_id!r}")
-        if session.is_answered and session.end is not RunEnd.OPEN:
-            text = f"run {self.run_id!r} has {session.end.name.lower()}: {session.end_reason}"
-            raise RendezvousClosed(text, succeeded=session.end is RunEnd.SUCCEEDED)
-        if (
-            session.rejection is not None
-            and now - session.first_rejected_at > REJECTION_RETRY_S + options.keep_alive_s
-        ):
-            raise LighthouseRejected(
-                f"the lighthouse at {self._lighthouse_label} rejected this node: {session.rejection.text}"
-            )
-        silent_s = now - session.last_received_at
-        if silent_s > options.connect_timeout_s:
-            raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
-        may_wait = options.waits_as_spare or session.has_handed_over
-        if may_wait and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
-            self._spare_at = now
-        began_at = max(began_at, self._spare_at)
-        if now - began_at > options.join_timeout_s and session.is_answered:
-            why = self.wait_reason()
-            session.request_round(None, now)
-            raise RendezvousTimeout(
-                f"rendezvous {self.run_id!r} timed out after {now - began_at:.0f} s: {why}"
-            )
 
     def _await_answer(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the lighthouse to acknowledge this node's latest state."""
@@ -491,29 +452,6 @@ class LighthouseRendezvous:
             self._changed.wait(wait_s)
 
 
-def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> Round:
-    nodes = tuple(
-        [Node(n.name, n.offer.address, n.offer.local_world_size, n.offer.node_rank) for n in formed.nodes]
-    )
-    rank = next(index for index, node in enumerate(nodes) if node.name == name)
-    master = formed.nodes[0].offer
-    history = formed.history or NodeHistory()
-    excluded = tuple(exclusion.node for exclusion in history.excluded)
-    previous = formed.id.number - 1
-    seniority = [n.offer.trained_rounds if n.offer.last_round == previous else 0 for n in formed.nodes]
-    return Round(
-        formed.id.number,
-        formed.restart_count,
-        rank,
-        nodes,
-        master.address,
-        master.port,
-        formed.purpose,
-        excluded,
-        history.actions,
-        new_nodes=tuple(n.name for n in formed.nodes if n.offer.last_round not in (None, previous)),
-        senior_rank=seniority.index(max(seniority)),
-        reconnected=tuple(n.name for n in formed.nodes if n.offer.last_round == 0 and n.offer.trained_rounds),
-        has_former_spare=any(n.offer.was_spare for n in formed.nodes),
-        decision=formed.decision,
-    )
+def _has_node_0(joined: Round) -> bool:
+    """Return whether the round's first node has requested node rank 0, or accepts any rank."""
+    return not joined.nodes[0].node_rank

@@ -50,7 +50,10 @@ class Round(NamedTuple):
     reconnected: tuple[str, ...] = ()
     """The new nodes that were evicted while they trained, although their launchers kept running."""
     has_former_spare: bool = False
-    """If set, the job has had an earlier round, even if a new lighthouse counts from 1 again."""
+    """Whether one of the nodes has waited as a spare.
+
+    If set, the job has had an earlier round, even if a new lighthouse counts from 1 again.
+    """
     decision: Decision | None = None
     """How to run this attempt. None with replicas, and from a rendezvous that leaves it to the launcher."""
     release_mismatch: str = ""
@@ -96,7 +99,10 @@ class SharedDecisions(Protocol):
     """A rendezvous that applies the recovery policy to the reports of all nodes."""
 
     def record_attempt(self, report: AttemptReport) -> None:
-        """Call before ``join``, whose ``Round`` then has the decision. Never blocks or raises."""
+        """Report the last attempt. Never blocks or raises.
+
+        Call this before ``join``, whose ``Round`` then has the decision.
+        """
         ...
 
 

@@ -5,6 +5,10 @@ A *round* is one completed rendezvous: a set of nodes that start their workers t
 A node sends its entire state in one idempotent *report*, on every change and once per second. The lighthouse
 replies to each report with the status of the run. The protocol therefore tolerates lost messages, and a
 restarted lighthouse can recover the current round from the reports.
+
+An *offer* in the report requests a place in the next round. A *claim* is the node's copy of its round, for a
+lighthouse that has forgotten it. ``LighthouseRendezvous`` makes the updates, and ``SessionThread`` calls
+``receive`` and ``time_passed``.
 """
 
 from __future__ import annotations
@@ -63,13 +67,25 @@ class NodeSession:
         self.absences: dict[str, bool] = {}
         """For the nodes that dropped out of the round before ``round``, whether that was on request."""
         self._next_absences: dict[str, bool] = {}
+        """The nodes that have dropped out of ``round``. They become ``absences`` with the next round."""
         self.rejection: Rejected | None = None
         """Set if the lighthouse rejected the current report."""
         self.first_rejected_at = inf
         self.eviction_cause: Cause | None = None
         self.last_received_at = now
         self.store_answer: StoreAnswer | None = None
-        self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
+        self._report = NodeReport(
+            token,
+            incarnation,
+            serial=1,
+            round=0,
+            offer=None,
+            finish=Finish.NOT_YET,
+            failure="",
+            end=RunEnd.OPEN,
+            end_reason="",
+            claim=None,
+        )
         self._store_request: StoreRequest | None = None
         self._store_serial = 0
         self._was_spare = False
@@ -88,7 +104,8 @@ class NodeSession:
     def record_eviction(self, incarnation: Incarnation, cause: Cause) -> None:
         if incarnation == self._report.incarnation and self.eviction_cause is None:
             self.eviction_cause = cause
-            self._report_timer.due_at = self._reconnect_at = inf
+            self._report_timer.due_at = inf
+            self._reconnect_at = inf
 
     def request_round(self, offer: NodeOffer | None, now: float) -> None:
         """Request to join the next round, or withdraw the request if ``offer`` is None."""
@@ -96,7 +113,10 @@ class NodeSession:
         self._mark_spare()
 
     def _mark_spare(self) -> None:
-        """The next report carries this, also to a new lighthouse that knows of no earlier round."""
+        """Note in the offer whether this node has ever waited as a spare.
+
+        The next report carries this, also to a new lighthouse that knows of no earlier round.
+        """
         self._was_spare |= self.is_spare
         if self._was_spare and (offer := self._report.offer) is not None:
             self._report = self._report._replace(offer=offer._replace(was_spare=True))
@@ -108,14 +128,15 @@ class NodeSession:
         self._change(now, purpose=purpose)
 
     def record_origin(self, origin: FailureOrigin) -> None:
-        """The next change carries it, which is the failure or the request for a round."""
+        """Record where a failure began. It is sent with the failure or the next request for a round."""
         self._report = self._report._replace(origin=self._report.origin or origin)
 
     def record_attempt(self, attempt: AttemptReport) -> None:
-        """The next request for a round carries it."""
+        """Record how the last attempt went. It is sent with the next request for a round."""
         self._report = self._report._replace(attempt=attempt)
 
     def handed_over(self, now: float) -> None:
+        """Report that the next round can get the snapshots of this excluded node."""
         if self._report.offer is not None:  # otherwise, a round has needed this node after all
             self._report = self._report._replace(has_handed_over=True)
             self._report_timer.due_at = now
@@ -125,7 +146,7 @@ class NodeSession:
         self._change(now)
 
     def record_steps(self, step: int, mirrored_step: int | None, *, is_saved: bool) -> None:
-        """The next periodic report carries these."""
+        """Record the node's progress. It is sent with the next periodic report."""
         self._report = self._report._replace(step=step, mirrored_step=mirrored_step, is_mirror_saved=is_saved)
 
     def finished(self, finish: Finish, now: float) -> None:
@@ -153,6 +174,7 @@ class NodeSession:
         self._store_send_at = now
 
     def _change(self, now: float, **fields: Any) -> None:
+        """Change fields of the report, give it a new serial number, and send it immediately."""
         self._report = self._report._replace(serial=self._report.serial + 1, **fields)
         self.rejection = None
         self.first_rejected_at = inf

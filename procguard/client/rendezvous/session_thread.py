@@ -67,8 +67,10 @@ class SessionThread:
             with self.changed:
                 effects = self._handle_frames(frames, time.monotonic())
                 self.cancel_reason = self.session.cancel_reason
-                is_new = bool(self.cancel_reason) and self.session.round is not self._last_canceled_round
-                if is_new:
+                is_newly_canceled = (
+                    bool(self.cancel_reason) and self.session.round is not self._last_canceled_round
+                )
+                if is_newly_canceled:
                     self._last_canceled_round = self.session.round
                 self.changed.notify_all()
             for effect in effects:
@@ -76,8 +78,9 @@ class SessionThread:
                     self._transport.send(codec.encode(effect.message))
                 else:
                     self._transport.reconnect()
-            for callback in self.callbacks if is_new else ():
-                callback()
+            if is_newly_canceled:
+                for callback in self.callbacks:
+                    callback()
         self._transport.close()
         self._wakeup.close()
 

@@ -42,7 +42,8 @@ class StandaloneRendezvous:
         with self._lock:
             self._release_port()
             self._port = ReservedPort()
-            number, self._next_round = self._next_round, self._next_round + 1
+            number = self._next_round
+            self._next_round += 1
             purpose, self._purpose = self._purpose, ""
             return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port, purpose)
 

@@ -65,8 +65,18 @@ def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, 
     names = [participant.replica_id for participant in quorum.participants]
     peers = tuple([rank for rank, name in enumerate(names) if name not in absent])
     waiting = tuple([rank for rank, name in enumerate(names) if name in absent])
-    plan = RecoveryPlan(names.index(replica_id), len(names), step, peers, None, (), waiting, peers, False)
-    stand_in = Quorum(
+    plan = RecoveryPlan(
+        replica_rank=names.index(replica_id),
+        replica_world_size=len(names),
+        step=step,
+        up_to_date=peers,
+        source=None,
+        destinations=(),
+        waiting=waiting,
+        contributors=peers,
+        is_initial_sync=False,
+    )
+    placeholder = Quorum(
         QuorumId(0, 0), quorum.job_id, quorum.participants, directive=Directive(observers=absent)
     )
-    return stand_in, plan
+    return placeholder, plan

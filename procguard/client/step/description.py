@@ -39,14 +39,21 @@ class Description(NamedTuple):
     """Whether this replica asks all replicas to compute the discarded step again."""
 
     def encode(self) -> bytes:
-        nonce = _NONCE + self.nonce.encode() if self.nonce else b""
-        lines = "\n".join(self.lines).encode() + (_ABSTAINS if self.abstains else b"")
-        lines += _WANTS_REPEAT if self.wants_repeat else b""
-        return lines + nonce + (_STEP_CHECK_MARKER if self.checks_steps else b"")
+        data = "\n".join(self.lines).encode()
+        if self.abstains:
+            data += _ABSTAINS
+        if self.wants_repeat:
+            data += _WANTS_REPEAT
+        if self.nonce:
+            data += _NONCE + self.nonce.encode()
+        if self.checks_steps:
+            data += _STEP_CHECK_MARKER
+        return data
 
     @classmethod
     def from_participant(cls, participant: Participant) -> Description:
-        text = split_checksum(participant.data)[0]
+        """Decode a member's metadata, by removing the optional fields from its end."""
+        text, _ = split_checksum(participant.data)
         lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
         checks_steps = text.endswith(_STEP_CHECK_MARKER)
         repeats = lines.endswith(_WANTS_REPEAT)
@@ -56,13 +63,13 @@ class Description(NamedTuple):
         return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)
 
 
-def difference(one: Participant, other: Participant) -> str:
+def difference(first: Participant, second: Participant) -> str:
     """Describe the first mismatch between two replicas' ``lines``, or return "". Extra lines are ignored."""
     for ours, theirs in zip(
-        Description.from_participant(one).lines, Description.from_participant(other).lines, strict=False
+        Description.from_participant(first).lines, Description.from_participant(second).lines, strict=False
     ):
         if ours and theirs and ours != theirs:
-            return f"replica {one.replica_id} trains {ours}, replica {other.replica_id} {theirs}"
+            return f"replica {first.replica_id} trains {ours}, replica {second.replica_id} {theirs}"
     return ""
 
 
@@ -90,7 +97,9 @@ def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: b
         is_outvoted: whether this replica's state is known to differ from the majority's.
         has_checksum: whether the request reports a state checksum.
     """
-    notes = (b"" if every is None else b"%d" % every) + (OUTVOTED_MARKER if is_outvoted else b"")
+    notes = b"" if every is None else b"%d" % every
+    if is_outvoted:
+        notes += OUTVOTED_MARKER
     if every is not None or has_checksum:
         notes += WEIGHTED_MARKER
     return [(_STATE_NOTES + notes).decode()] if notes else []
@@ -98,9 +107,11 @@ def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: b
 
 def all_compare(quorum: Quorum) -> bool:
     """Return whether all members can compare checksums with each other, and do so at the same steps."""
-    periods = {
-        participant.data.partition(_STATE_NOTES)[2].partition(b"\n")[0] for participant in quorum.participants
-    }
+    periods = set()
+    for participant in quorum.participants:
+        _, _, notes = participant.data.partition(_STATE_NOTES)
+        period, _, _ = notes.partition(b"\n")
+        periods.add(period)
     return len(periods) == 1 and b"" not in periods
 
 

@@ -1,5 +1,8 @@
 """Drives ``StepMachine`` from the training loop, and performs the I/O for its decisions.
 
+A step begins with ``start_quorum`` and ends with ``should_commit``. A *round* is one attempt at a step. A
+*standing quorum* is reused across steps. A replica that is behind *heals* by loading a peer's state.
+
 Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure-handling thread*.
 The failure-handling thread and the process group's threads are limited to two actions. They can mark the
 current round as failed. They can also replace the round's standing quorum with a new quorum, until the round
@@ -94,7 +97,8 @@ class StepDriver:
         self._replica_id = replica_id
         self._logged_failure = 0, ""
         self._pid = os.getpid()
-        self._pg = pg = as_process_group(pg)
+        pg = as_process_group(pg)
+        self._pg = pg
         self._transport = transport
         self._state = TrainState(options.may_differ)
         self.set_state_dict_fns(load_state_dict, state_dict)
@@ -109,7 +113,8 @@ class StepDriver:
         """If set, the next step is a rehearsal (a local warm-up) with this quorum's world size and rank."""
         self._commit_checks: list[Callable[[], None]] = []
         self._required_settings: list[str] = []  # must match on all replicas, e.g. parameter shapes
-        self._closed = self._has_voted = False
+        self._closed = False
+        self._has_voted = False
         pg.advertise(pg.given_host or host)
         transport.advertise(host)
         abort = FencedAbort(
@@ -168,7 +173,8 @@ class StepDriver:
         current.queued_cuda_work = QueuedWork()
         with self._phases.during(Phase.QUORUM):
             self._quorum_thread.submit(partial(self._formation.observe, current)).result()
-            quorum = self._catch_up_quorum = current.quorum
+            quorum = current.quorum
+            self._catch_up_quorum = quorum
             if quorum is None or not peers_of(quorum):
                 return False
             has_state = member.vote(
@@ -221,9 +227,9 @@ class StepDriver:
             self._begin(terms, limit)
             self._state.cache_peer_state(None)
             return
-        stand_in = plan_rehearsal(self._rehearsal_quorum, self._replica_id, self._committed_step())
+        quorum, plan = plan_rehearsal(self._rehearsal_quorum, self._replica_id, self._committed_step())
         self._recorder.begin()
-        machine.begin(machine.rehearsal_round(terms, limit, *stand_in), self._clock())
+        machine.begin(machine.rehearsal_round(terms, limit, quorum, plan), self._clock())
         self._phases.record_progress()
 
     def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
@@ -273,6 +279,7 @@ class StepDriver:
         current.is_prestarted = is_early
 
     def _state_checksum(self, step: int) -> StateChecksum | None:
+        """Return the checksum of this rank's state if the replicas compare theirs at ``step``, or None."""
         if self._heal_check is not None and self._heal_check.has_failed:
             return DIVERGED
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
@@ -502,6 +509,7 @@ class StepDriver:
             )
 
     def _record(self, current: Round) -> None:
+        """Finish the round's step report and health metrics for the lighthouse."""
         quorum = current.quorum
         recorder = self._recorder
         batch = None
@@ -523,6 +531,7 @@ class StepDriver:
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, current: Round) -> None:
+        """Run the checks that precede a commit, and then the backend's barrier if it has one."""
         try:
             for check in self._commit_checks:
                 check()
@@ -621,10 +630,10 @@ class StepDriver:
         stop = self._machine.stop
         # This method may run in a signal handler, which must not take locks. ``_call_later`` takes a lock, so
         # delegate it to the quorum thread.
-        if not stop.requested[0]:
+        if not stop.requested.scope:
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
         stop.request(scope, reason)
-        self._membership.update_status(stop_scope=stop.requested[0])
+        self._membership.update_status(stop_scope=stop.requested.scope)
 
     def _watch_stop(self, blocked_round: Round | None, waited_s: float) -> None:
         """Fail the current step if a blocked collective delays a requested stop for too long.
@@ -639,8 +648,10 @@ class StepDriver:
             self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 
     def _apply_stop_request(self, quorum: Quorum) -> bool:
+        """Return whether the step that has just ended was the last. If so, record the stop."""
         stop = self._machine.stop
-        if is_last := stop.on_step_end(quorum, self._is_alone()):
+        is_last = stop.on_step_end(quorum, self._is_alone())
+        if is_last:
             _log.info(
                 "Step %d was the last one: %s", self._committed_step(), stop.reason or "a stop was requested"
             )
@@ -650,10 +661,14 @@ class StepDriver:
         return is_last
 
     def _is_alone(self) -> bool:
+        """Return whether this is the replica's only rank, and the lighthouse is unreachable."""
         return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
 
     def _in_forked_child(self) -> bool:
-        """A forked child must not take the locks that it inherited, or update its parent's status."""
+        """Return whether the caller is a fork of the process that created the Manager.
+
+        A forked child must not take the locks that it inherited, or update its parent's status.
+        """
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:

@@ -63,18 +63,20 @@ class Fence:
         ``own_step`` is the number of steps that this replica has committed. If a peer committed the current
         step and then left gracefully, it has done its part, so nothing is aborted.
         """
-        news = (notice.replica_id, notice.incarnation) not in self._seen_notices
+        is_new = (notice.replica_id, notice.incarnation) not in self._seen_notices
         _lru_put(self._seen_notices, (notice.replica_id, notice.incarnation), None)
         end = EndedIncarnation(epoch, notice.incarnation)
         _lru_put(self._last_ended, notice.replica_id, max(end, self._last_ended.get(notice.replica_id, end)))
         if self.current is None or not _affects_quorum(notice, epoch, self.current):
-            return Outcome(news)
+            return Outcome(is_new)
         self._is_invalidated = True
         # A replica that is healing runs the step of its most advanced peer.
         step = max(own_step, *[participant.step for participant in self.current.participants])
         if notice.left_in_good_order and notice.step > step:
-            return Outcome(news)
-        return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)
+            return Outcome(is_new)
+        return Outcome(
+            is_new, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0
+        )
 
     def regroup(self, regroup: Regroup, own_step: int) -> Quorum | None:
         """Record a ``Regroup`` message, and return the quorum to abort, if any.

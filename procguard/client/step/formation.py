@@ -2,6 +2,9 @@
 
 An *observer* is a new replica that fetches the state during its startup, in a *transfer quorum*, which runs
 no training step (see ``catch_up``).
+
+``StepDriver`` submits ``Formation.run`` for each *round* (one attempt at a step) that needs a request. A
+*standing quorum* is reused across steps. A replica that is behind *heals* by fetching a peer's state.
 """
 
 from __future__ import annotations
@@ -170,12 +173,18 @@ class Formation:
                 self._last_checked_quorum = quorum
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
-            elif self._configure(current, quorum, plan := self._plan(current, quorum)):
-                break
+            else:
+                plan = self._plan(current, quorum)
+                if self._configure(current, quorum, plan):
+                    break
             self._abort.begin_round()
             if not self._machine.on_broken_quorum(current, quorum):
                 self._machine.adopt(current, quorum, self._plan(current, quorum))
                 return
+        self._adopt_and_heal(current, quorum, plan)
+
+    def _adopt_and_heal(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
+        """Use ``quorum`` for the round, and send or fetch the state as ``plan`` requires."""
         self._machine.adopt(current, quorum, plan)
         self._on_divergence(plan.divergence)
         # If the round failed while its quorum was still forming, abort that quorum now.
@@ -247,12 +256,13 @@ class Formation:
         """End the wait for a late peer if a stop is requested. Runs on the failure-handling thread."""
         if done.is_set():
             return
-        if self._machine.stop.requested[0]:
+        if self._machine.stop.requested.scope:
             self._abort.abort_quorum(quorum.quorum_id, "stop requested while waiting for a peer")
         else:
             self._membership.call_later(STOP_POLL_S, partial(self._watch_stop, quorum, done))
 
     def _request_for_step(self, current: Round) -> Quorum:
+        """Request a quorum for training, and serve any transfer quorums that arrive first."""
         while observers_of(quorum := self._request(current)):
             current.can_reuse = False
             self._transfer(current, quorum)
@@ -278,6 +288,7 @@ class Formation:
             transport.abort()
 
     def _is_quarantined(self, quorum: Quorum) -> bool:
+        """Return whether the lighthouse has isolated this replica as faulty. Raises if it must exit."""
         reason = quorum.directive.quarantine if quorum.directive else ""
         if quorum.directive is not None and quorum.directive.must_exit:
             raise ReplicaQuarantined(
@@ -329,8 +340,9 @@ class Formation:
         return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
 
     def _participant(self, current: Round) -> Participant:
+        """Build this rank's quorum request."""
         progress = self._state.progress
-        (stops, stop_reason) = self._machine.stop.requested
+        stops, stop_reason = self._machine.stop.requested
         metadata = self._transport.metadata()
         # After a heal, the replicas compare checksums of their states, and a mismatch requires another heal.
         # Healing is impossible in a standing quorum. An older lighthouse cannot read the checksums and could
@@ -369,7 +381,8 @@ class Formation:
         if quorum_id != self._configured_quorum_id and self._descriptions_match(current, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
             if self._authenticates:
-                self._pg.authenticate(secret := quorum_secret(quorum, self._rank))
+                secret = quorum_secret(quorum, self._rank)
+                self._pg.authenticate(secret)
                 if not secret:
                     _log.warning("Collectives are not authenticated: a replica runs an older ProcGuard")
             try:
@@ -402,15 +415,15 @@ class Formation:
         Raises ``UsageError`` if this replica is the one that differs from the up-to-date replicas. If a peer
         differs, the step is discarded, because a collective with mismatched sizes can crash Gloo.
         """
-        example, ours = (quorum.participants[rank] for rank in (plan.up_to_date[0], plan.replica_rank))
-        if found := difference(ours, example):
+        reference = quorum.participants[plan.up_to_date[0]]
+        ours = quorum.participants[plan.replica_rank]
+        if found := difference(ours, reference):
             raise UsageError(f"{found}; start all replicas with the same model, data and settings")
-        different = next(
-            filter(None, (difference(participant, example) for participant in quorum.participants)), ""
-        )
-        if different:
-            current.fail(CollectiveError(different, quorum.quorum_id.packed))
-        return not different
+        for participant in quorum.participants:
+            if found := difference(participant, reference):
+                current.fail(CollectiveError(found, quorum.quorum_id.packed))
+                return False
+        return True
 
     def _serve_state(self, current: Round, plan: RecoveryPlan) -> None:
         if not plan.destinations:

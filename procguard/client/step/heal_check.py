@@ -2,6 +2,9 @@
 
 If the script keeps state that it has not registered, the replicas diverge, usually within two steps or at the
 next epoch boundary. Checksums are compared at both points, on a schedule derived from the quorum.
+
+To *heal* is to load a peer's training state. ``StepDriver`` calls ``comparison`` before each step, and
+``observe`` after a step with a new quorum.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ class HealCheck:
         self._heal_epoch: int | None = None
         """The epoch in which any replica last healed. None once that epoch has ended."""
         self._healed_at = 0
-        self._has_harmful_mismatch = self._has_harmless_mismatch = False
+        self._has_harmful_mismatch = False
+        self._has_harmless_mismatch = False
         self._has_rechecked = False
         self.has_failed = False
         """Whether a harmful mismatch has recurred after a second heal."""
@@ -52,12 +56,14 @@ class HealCheck:
         """Return the comparison to run after ``step`` committed steps, or None if none is scheduled."""
         if self._has_loaded_checkpoint and step:
             self._reset(step)
-            return Comparison(True, step)
+            return Comparison(heal_on_mismatch=True, healed_at=step)
         if self._get_epoch is not None and self._heal_epoch not in (None, self._get_epoch()):
             self._heal_epoch = None
             self._scheduled_steps = range(step, step + STEPS_TO_CHECK)
             if not self._has_rechecked:
-                self._has_harmless_mismatch, self._has_rechecked = False, self._has_harmless_mismatch
+                # A mismatch that seemed harmless is examined once more in the new epoch.
+                self._has_rechecked = self._has_harmless_mismatch
+                self._has_harmless_mismatch = False
         if step in self._scheduled_steps:
             return Comparison(not self._has_harmless_mismatch, self._healed_at)
         if step >= self._scheduled_steps.stop and self._heal_epoch is None:
@@ -85,9 +91,12 @@ class HealCheck:
 
     def record_harmful_mismatch(self) -> bool:
         """Record a mismatch that affects training. Return True if it recurred after a second heal."""
-        self.has_failed, self._has_harmful_mismatch = self._has_harmful_mismatch, True
+        self.has_failed = self._has_harmful_mismatch
+        self._has_harmful_mismatch = True
         return self.has_failed
 
     def _reset(self, step: int) -> None:
         self._healed_at = step
-        self._has_harmful_mismatch = self._has_harmless_mismatch = self._has_rechecked = False
+        self._has_harmful_mismatch = False
+        self._has_harmless_mismatch = False
+        self._has_rechecked = False

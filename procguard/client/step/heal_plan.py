@@ -87,34 +87,35 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     ranks = {participant.replica_id: rank for rank, participant in enumerate(participants)}
     newest = max(_state_version(participant) for participant in participants)
     divergence = divergence_among(participants)
-    wrong = divergence.healing if divergence else ()
+    diverged = divergence.healing if divergence else ()
     up_to_date = tuple(
         [
             rank
             for rank, p in enumerate(participants)
-            if _state_version(p) == newest and p.replica_id not in wrong
+            if _state_version(p) == newest and p.replica_id not in diverged
         ]
     )
-    is_initial_sync = newest[0] == 0 and init_sync
+    newest_step, _ = newest
+    is_initial_sync = newest_step == 0 and init_sync
     contributors = up_to_date[:1] if is_initial_sync else up_to_date
     behind = sorted({*range(len(participants))} - {*contributors})
-    names = outvoted_among(participants, divergence)
-    outvoted = tuple([rank for rank in contributors if participants[rank].replica_id in names])
+    outvoted_names = outvoted_among(participants, divergence)
+    outvoted = tuple([rank for rank in contributors if participants[rank].replica_id in outvoted_names])
     trusted = [rank for rank in contributors if rank not in outvoted] or contributors
     sources = [rank for rank in trusted if behind and _can_heal(participants[rank])]
     ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
     source_of = {
-        rank: sources[(nth + group_rank + participants[rank].commit_failures) % len(sources)]
-        for nth, rank in enumerate(_admitted_destinations(quorum, ready, len(sources)))
+        rank: sources[(index + group_rank + participants[rank].commit_failures) % len(sources)]
+        for index, rank in enumerate(_admitted_destinations(quorum, ready, len(sources)))
     }
-    me = ranks[replica_id]
+    own_rank = ranks[replica_id]
     return RecoveryPlan(
-        replica_rank=me,
+        replica_rank=own_rank,
         replica_world_size=len(participants),
-        step=newest[0],
+        step=newest_step,
         up_to_date=up_to_date,
-        source=source_of.get(me),
-        destinations=tuple([rank for rank, source in source_of.items() if source == me]),
+        source=source_of.get(own_rank),
+        destinations=tuple([rank for rank, source in source_of.items() if source == own_rank]),
         waiting=tuple([rank for rank in behind if rank not in source_of]),
         contributors=contributors,
         is_initial_sync=is_initial_sync,
@@ -129,15 +130,16 @@ def _can_heal(participant: Participant) -> bool:
 
 
 def _admitted_destinations(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
+    """Return the replicas in ``behind`` that may heal in this step. The choice rotates with the quorum."""
     participants = quorum.participants
     failures = max(
         [participants[rank].commit_failures % BROKEN_QUORUM_MULTIPLIER for rank in behind], default=0
     )
-    most = source_count * max(DESTINATIONS_MIN, DESTINATIONS_MAX >> min(failures, DESTINATIONS_MAX))
-    if participants[0].world_size == 1 or len(behind) <= most:
+    limit = source_count * max(DESTINATIONS_MIN, DESTINATIONS_MAX >> min(failures, DESTINATIONS_MAX))
+    if participants[0].world_size == 1 or len(behind) <= limit:
         return behind
-    first = quorum.quorum_id.number * most % len(behind)
-    return (behind[first:] + behind[:first])[:most]
+    first = quorum.quorum_id.number * limit % len(behind)
+    return (behind[first:] + behind[:first])[:limit]
 
 
 def _state_version(participant: Participant) -> tuple[int, int]:

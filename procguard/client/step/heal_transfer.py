@@ -55,4 +55,5 @@ def sharing_ranks(replica: Participant, rank: int) -> list[int]:
 
 
 def _is_plain_attempt(replica: Participant) -> bool:
-    return (replica.commit_failures % BROKEN_QUORUM_MULTIPLIER + 1) % PLAIN_ATTEMPT_INTERVAL == 0
+    failed_commits = replica.commit_failures % BROKEN_QUORUM_MULTIPLIER
+    return (failed_commits + 1) % PLAIN_ATTEMPT_INTERVAL == 0

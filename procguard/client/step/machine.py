@@ -188,8 +188,11 @@ class Round:
         with self._lock:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
-            self.standing = self.can_reuse = False
-            self.quorum = self.plan = self.contributors = None
+            self.standing = False
+            self.can_reuse = False
+            self.quorum = None
+            self.plan = None
+            self.contributors = None
             self.formed = request(self)
             return True
 
@@ -200,6 +203,13 @@ class Round:
             self.snapshot = None
             self.pending.clear()  # releases the gradients
             return self.error
+
+
+class _Adopted(NamedTuple):
+    """A quorum that this rank has used, and its plan for that quorum."""
+
+    quorum: Quorum
+    plan: RecoveryPlan
 
 
 class StepMachine:
@@ -215,8 +225,10 @@ class StepMachine:
         """The current or most recent round."""
         self.steps_begun = 0
         self.stop = StopAgreement(replica_id)
-        self._mismatches = self._failed_loads = 0
-        self._requires_blocking_heal = self._has_new_state = False
+        self._mismatches = 0
+        self._failed_loads = 0
+        self._requires_blocking_heal = False
+        self._has_new_state = False
         self._was_deferred = False
         """Whether a heal was postponed since the last commit.
 
@@ -224,7 +236,7 @@ class StepMachine:
         """
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
-        self._last_adopted: tuple[Quorum, RecoveryPlan] | None = None
+        self._last_adopted: _Adopted | None = None
         """Owned by the quorum thread."""
         self.is_outvoted = False
         """Whether this replica's state differs from the majority's. Owned by the quorum thread."""
@@ -298,7 +310,8 @@ class StepMachine:
         """Record that the state was replaced or is suspect. The next step requests a quorum and may heal."""
         self._has_new_state = True
         if self.round is not None:
-            self.round.has_committed = self.round.is_prestarted = False
+            self.round.has_committed = False
+            self.round.is_prestarted = False
 
     # --- requests, on the quorum thread -------------------------------------------------------------
 
@@ -320,8 +333,8 @@ class StepMachine:
 
         ``local`` is this rank's step number and the ID of the quorum in which it last committed.
         """
-        if self._last_adopted is not None and is_same_standing_quorum(quorum, self._last_adopted[0]):
-            return self._last_adopted[1]  # do not replan: a reused quorum's step numbers are stale
+        if self._last_adopted is not None and is_same_standing_quorum(quorum, self._last_adopted.quorum):
+            return self._last_adopted.plan  # do not replan: a reused quorum's step numbers are stale
         me = self._replica_id
         size = self._group_size
         for participant in quorum.participants:
@@ -343,7 +356,8 @@ class StepMachine:
         return plan
 
     def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
-        self._last_adopted = quorum, plan
+        """Make ``quorum`` and ``plan`` those of the round."""
+        self._last_adopted = _Adopted(quorum, plan)
         current.plan = plan
         current.behind = plan.is_behind
         if current.state_sum is not None and plan.divergence is None:
@@ -394,12 +408,12 @@ class StepMachine:
         replica that is behind never saves, so this method adds the former peers to the quorum as fake members
         that are one step ahead.
         """
-        (ours,) = members = trial.participants
+        members = trial.participants
+        (ours,) = members
         if ours.stops and self._last_adopted is not None:
             ahead = ours._replace(step=ours.step + 1, stops=StopScope.NONE, stop_reason="")
-            names = {participant.replica_id for participant in self._last_adopted[0].participants} - {
-                ours.replica_id
-            }
+            names = {participant.replica_id for participant in self._last_adopted.quorum.participants}
+            names.discard(ours.replica_id)
             members = (*[ahead._replace(replica_id=name) for name in sorted(names)], ours)
         quorum = trial._replace(participants=members)
         current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
@@ -469,7 +483,10 @@ class StepMachine:
         self._was_deferred = not commits and (
             self._was_deferred or bool(current.plan and current.plan.is_deferred)
         )
-        self._mismatches = 0 if commits else self._mismatches + isinstance(current.error, CollectiveMismatch)
+        if commits:
+            self._mismatches = 0
+        elif isinstance(current.error, CollectiveMismatch):
+            self._mismatches += 1
 
     @property
     def step_s(self) -> float:
@@ -478,12 +495,14 @@ class StepMachine:
 
     def check_retries(self, current: Round, failures: int) -> None:
         """Raise if training should give up after ``failures`` consecutive failed steps."""
-        if isinstance(current.error, QuorumAbandoned) or current.is_trial or self.stop.requested[0]:
+        if isinstance(current.error, QuorumAbandoned) or current.is_trial or self.stop.requested.scope:
             return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0
             raise UsageError(f"the replicas repeatedly called different collectives: {current.error}")
-        if (allowed := self.options.max_retries) is not None and failures - self._was_deferred > allowed:
+        allowed = self.options.max_retries
+        counted_failures = failures - 1 if self._was_deferred else failures
+        if allowed is not None and counted_failures > allowed:
             raise ProcGuardError(
                 f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
                 f"error was: {current.error}"
@@ -501,6 +520,9 @@ class StepMachine:
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 
-def is_same_standing_quorum(one: Quorum, other: Quorum) -> bool:
-    """Compare the IDs and the sequence numbers (``formation``), because two quorums can share an ID."""
-    return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)
+def is_same_standing_quorum(first: Quorum, second: Quorum) -> bool:
+    """Return whether two quorums are the same standing quorum.
+
+    Compare the IDs and the sequence numbers (``formation``), because two quorums can share an ID.
+    """
+    return first.formation > 0 and (first.quorum_id, first.formation) == (second.quorum_id, second.formation)

@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from procguard.errors import CollectiveError, CollectiveTimeout, ProcGuardError
 from procguard.wire.messages import Failure, Phase, StepReport, clipped
 
-COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15  # window size for the median compute time
+# The window size for the median compute time.
+COMPUTE_SAMPLES_MIN = 8
+COMPUTE_SAMPLES_MAX = 15
 ERROR_LENGTH_MAX = 300
 SAMPLES_SHOWN_MAX = 64
 SILENT_PEERS_MAX = 8
@@ -46,11 +48,13 @@ class StepRecorder:
     """
 
     def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
-        self.report = self._empty_report = StepReport(accepts_probes, timeout_s=timeout_s)
+        self._empty_report = StepReport(accepts_probes, timeout_s=timeout_s)
+        self.report = self._empty_report
         self.nonfinite_steps = 0
         self._phase = Phase.COMPUTE
         self._phase_began_at = now
-        self._compute_s = self._waited_s = 0.0
+        self._compute_s = 0.0
+        self._waited_s = 0.0
         self._recent_compute_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
         self._lock = threading.Lock()
         self.begin()
@@ -60,7 +64,8 @@ class StepRecorder:
         self._error = ""
         self._silent_peers: tuple[str, ...] = ()
         self._samples: list[Sequence[int]] = []
-        self._is_nonfinite = self._had_wrong_result = False
+        self._is_nonfinite = False
+        self._had_wrong_result = False
 
     def enter_phase(self, phase: Phase, now: float) -> None:
         """Switch to ``phase``, and add the elapsed time to the previous phase. Not thread-safe."""
@@ -107,7 +112,10 @@ class StepRecorder:
                 Otherwise None.
             update_stats: whether to include this step in ``compute_us`` and ``nonfinite_steps``.
         """
-        compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
+        compute_s = self._compute_s
+        waited_s = self._waited_s
+        self._compute_s = 0.0
+        self._waited_s = 0.0
         if has_healed:
             self.nonfinite_steps = 0
         if update_stats:
@@ -134,9 +142,10 @@ class StepRecorder:
     def compute_us(self) -> int:
         """The median compute time of recent steps in microseconds, or 0 until enough steps are recorded."""
         count = len(self._recent_compute_s)
-        return (
-            int(sorted(self._recent_compute_s)[(count - 1) // 2] * 1e6) if count >= COMPUTE_SAMPLES_MIN else 0
-        )
+        if count < COMPUTE_SAMPLES_MIN:
+            return 0
+        median_s = sorted(self._recent_compute_s)[(count - 1) // 2]
+        return int(median_s * 1e6)
 
     def _listed_samples(self) -> str:
         return listed_samples([index for part in self._samples for index in part])

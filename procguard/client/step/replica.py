@@ -70,16 +70,16 @@ class Replica(StepDriver):
             self.wait_quorum()
         if current.error is not None:
             return CompletedWork(buffers, self._pg.foreign_future)
-        many: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
-        many = [writable_view(buffer) for buffer in many]
+        views: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
+        views = [writable_view(buffer) for buffer in views]
         op = op_name(op)
         try:
             if not self.is_participating():
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
-                fill_zeros(many)
+                fill_zeros(views)
             count = (
-                self._apply_nonfinite_policy(many) if op == "avg" and self.on_nonfinite != "ignore" else None
+                self._apply_nonfinite_policy(views) if op == "avg" and self.on_nonfinite != "ignore" else None
             )
             if current.is_trial:
                 return CompletedWork(buffers, self._pg.foreign_future)
@@ -87,7 +87,7 @@ class Replica(StepDriver):
             if self._formation.checks_steps:
                 extra["step"] = self.current_step()
             work = self._pg.allreduce(
-                many if count is None else [*many, count], "sum" if op == "avg" else op, **extra
+                views if count is None else [*views, count], "sum" if op == "avg" else op, **extra
             )
         except UsageError as error:
             # Fail the step, so that it cannot commit with unreduced buffers if the caller catches the error.
@@ -99,9 +99,9 @@ class Replica(StepDriver):
             )
             return CompletedWork(buffers, self._pg.foreign_future)
         divisor = len(self._contributors()) if op == "avg" else 1
-        finish = partial(_divide, many, divisor) if divisor > 1 else None
+        finish = partial(_divide, views, divisor) if divisor > 1 else None
         if count is not None:
-            finish = partial(self._divide_by_count, current, many, count)
+            finish = partial(self._divide_by_count, current, views, count)
         managed = ManagedWork(
             work,
             buffers,
@@ -113,7 +113,7 @@ class Replica(StepDriver):
             replace_buffers=on_lost,
         )
         current.pending.append(managed)
-        current.has_reduced = current.has_reduced or bool(many)
+        current.has_reduced = current.has_reduced or bool(views)
         return managed
 
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
@@ -311,7 +311,8 @@ class Replica(StepDriver):
         """Return this replica's rank among the participants, or None. Waits for the quorum."""
         if self._machine.round is None:
             return None
-        if not (current := self._last_round("participating_rank")).has_awaited_quorum:
+        current = self._last_round("participating_rank")
+        if not current.has_awaited_quorum:
             self.wait_quorum()
         me = self._plan().replica_rank
         contributors = self._machine.contributors(current)
@@ -361,7 +362,9 @@ class Replica(StepDriver):
     def steps_begun(self) -> int:
         """Return the number of steps started, including those that did not commit."""
         machine = self._machine
-        return machine.steps_begun - (machine.round is not None and machine.round.is_prestarted)
+        if machine.round is not None and machine.round.is_prestarted:
+            return machine.steps_begun - 1  # the training loop has not started that round yet
+        return machine.steps_begun
 
     @property
     def use_async_quorum(self) -> bool:
@@ -381,7 +384,8 @@ class Replica(StepDriver):
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, or None."""
-        return current.error if (current := self._machine.round) else None
+        current = self._machine.round
+        return current.error if current else None
 
     def failures(self) -> list[Notice]:
         """Return the notifications of peer failures and departures, oldest first."""
@@ -503,7 +507,8 @@ class Replica(StepDriver):
         return self._pg.confirms_steps and self._formation.checks_steps
 
     def _formed_round(self) -> Round:
-        if not (current := self._last_round("wait_quorum")).has_awaited_quorum:
+        current = self._last_round("wait_quorum")
+        if not current.has_awaited_quorum:
             self.wait_quorum()
         return current
 

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from procguard.errors import UsageError
 from procguard.wire.messages import Quorum, StopScope
@@ -15,7 +15,16 @@ from procguard.wire.messages import Quorum, StopScope
 REASON_MAX = 1024
 STOP_POLL_S = 0.25
 _SCOPES = {"group": StopScope.GROUP, "job": StopScope.JOB}
-_NO_REQUEST = (StopScope.NONE, "")
+
+
+class StopRequest(NamedTuple):
+    """A request to stop gracefully. One with a wider scope sorts higher."""
+
+    scope: StopScope
+    reason: str
+
+
+_NO_REQUEST = StopRequest(StopScope.NONE, "")
 
 
 def scope_of(name: Literal["group", "job"]) -> StopScope:
@@ -35,7 +44,7 @@ class StopAgreement:
     def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
         self._requests = {_NO_REQUEST}
-        """All ``(scope, reason)`` requests. A set, so that signal handlers can add to it without a lock."""
+        """All requests. A set, so that signal handlers can add to it without a lock."""
         self._quorum: Quorum | None = None
         self._quorum_request = _NO_REQUEST
         self.is_agreed = False
@@ -44,37 +53,39 @@ class StopAgreement:
 
     def request(self, scope: StopScope, reason: str = "") -> None:
         """Add a stop request, which cannot be withdrawn. Safe in any thread or signal handler."""
-        self._requests.add((scope, reason[:REASON_MAX]))
+        self._requests.add(StopRequest(scope, reason[:REASON_MAX]))
 
     @property
-    def requested(self) -> tuple[StopScope, str]:
-        """The ``(scope, reason)`` to send to the lighthouse.
+    def requested(self) -> StopRequest:
+        """The request to send to the lighthouse.
 
         ``_NO_REQUEST`` once a stop is confirmed, so that the request is not sent again if training continues.
         """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def on_step_end(self, quorum: Quorum, can_stop_alone: bool) -> bool:
-        """Call after every step, committed or not. Returns True only for the step that confirms a stop.
+        """Return whether this is the step that confirms a stop. Call after every step, committed or not.
 
         Args:
             can_stop_alone: whether this replica may stop without the lighthouse's confirmation. Pass True if
                 the replica has a single rank and the lighthouse is unreachable.
         """
         if quorum is not self._quorum:
-            self._quorum, self._quorum_request = quorum, self._find_request(quorum)
+            self._quorum_request = self._find_request(quorum)
+            self._quorum = quorum
         announced = self._quorum_request
-        if announced == _NO_REQUEST and can_stop_alone and self.requested[0] is StopScope.GROUP:
+        if announced == _NO_REQUEST and can_stop_alone and self.requested.scope is StopScope.GROUP:
             announced = self.requested
-        if self.is_agreed or announced[0] is StopScope.NONE:
+        if self.is_agreed or announced.scope is StopScope.NONE:
             return False
         self.is_agreed = True
-        (self.scope, self.reason) = announced
+        self.scope = announced.scope
+        self.reason = announced.reason
         return True
 
-    def _find_request(self, quorum: Quorum) -> tuple[StopScope, str]:
+    def _find_request(self, quorum: Quorum) -> StopRequest:
         requests = [
-            (participant.stops, participant.stop_reason)
+            StopRequest(participant.stops, participant.stop_reason)
             for participant in quorum.participants
             if participant.stops is StopScope.JOB or participant.replica_id == self._replica_id
         ]

@@ -106,7 +106,9 @@ class TrainState:
             saved["order_states"] = self.order_states.copy()
         if self.usual_norm:
             saved["usual_norm"] = self.usual_norm
-        return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
+        if self.order_seed is not None:
+            saved["order_seed"] = self.order_seed
+        return saved
 
     def export_progress(self) -> dict[str, int]:
         """Return the counters in the format of ``Manager.state_dict``, which scripts store themselves.
@@ -118,16 +120,21 @@ class TrainState:
         saved = {key: value for key, value in self.save_progress().items() if not key.startswith("loop_")}
         saved.pop("order_states", None)
         saved.pop("usual_norm", None)
-        return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
+        if "order_seed" in saved:
+            saved["committed_in"] = ~saved.pop("order_seed")
+        return saved
 
     def load_progress(self, saved: dict[str, Any]) -> None:
         """Restore the counters. Raises ``UsageError`` if ``saved`` is not a Manager's state dict."""
         try:
-            step, batches = int(saved["step"]), int(saved["batches_committed"])
-            committed_in, seed = int(saved.get("committed_in", 0)), saved.get("order_seed")
+            step = int(saved["step"])
+            batches = int(saved["batches_committed"])
+            committed_in = int(saved.get("committed_in", 0))
+            seed = saved.get("order_seed")
             offset = int(saved.get("share_offset", 0))
-            if committed_in < 0:
-                committed_in, seed = 0, ~committed_in
+            if committed_in < 0:  # see ``export_progress``
+                seed = ~committed_in
+                committed_in = 0
             if min(step, batches) < 0:
                 raise ValueError("negative")
         except (AttributeError, KeyError, TypeError, ValueError) as error:
@@ -141,6 +148,7 @@ class TrainState:
             self.loop_start = saved["loop_value"], saved["loop_bound"]
 
     def parts(self) -> dict[str, Any]:
+        """Return each part's state dict, with DTensors converted to plain data."""
         parts: dict[str, Any] = transform(self._read(), pack)
         return parts
 

@@ -67,9 +67,9 @@ def keep_alive(*, allow_first: bool) -> bool:
     """
     for heart in _hearts[-1:]:
         if heart._pid == os.getpid():
-            return not (allow_first or heart._exchange_at) or heart._beat(
-                defer_commands=heart._on_command is not None
-            )
+            if not allow_first and not heart._exchange_at:  # no heartbeat was sent yet
+                return True
+            return heart._beat(defer_commands=heart._on_command is not None)
     return allow_first and _default_heart(os.getpid()).beat()
 
 
@@ -122,7 +122,8 @@ class Heart:
         self._count = 0
         self._transport: MemberTransport | None = None
         self._address, name = _find_guard(guard, worker_id, environ)
-        if (address := self._address) is None or name is None:
+        address = self._address
+        if address is None or name is None:
             return
         self._hello = Hello(GUARD_JOB_ID, name, secrets.token_bytes(TOKEN_BYTES), this_process())
         self._wakeup = Wakeup()
@@ -160,7 +161,8 @@ class Heart:
             self._exchange_at = now + EXCHANGE_INTERVAL_S
             commands = self._exchange(self._transport, now)
             if defer_commands:
-                commands, self._deferred = [], commands
+                self._deferred = commands
+                commands = []
         finally:
             self._lock.release()
         for command in commands:  # run commands outside the lock, because they may call beat()
@@ -211,6 +213,7 @@ class Heart:
         self.close()
 
     def _exchange(self, transport: MemberTransport, now: float) -> list[Command]:
+        """Read the guard's messages, send a heartbeat if one is due, and return the commands to run."""
         commands, self._deferred = self._deferred, []
         for frame in transport.receive(RECEIVE_MAX):
             try:
@@ -237,10 +240,20 @@ class Heart:
                 self._rejection = reply.text
                 _log.warning("The guard at %s rejected this worker: %s", self._address, reply.text)
         if now >= self._due_at:
-            self._count, welcome = self._count + 1, self._welcome
+            self._count += 1
+            welcome = self._welcome
             self._due_at = now + (welcome.settings.heartbeat_interval_s if welcome else HELLO_INTERVAL_S)
-            state = self._thread is not None, False, Phase.COMPUTE, self._count, 0
-            message = Heartbeat(self._hello.token, welcome.incarnation, *state) if welcome else self._hello
+            message: Hello | Heartbeat = self._hello
+            if welcome:
+                message = Heartbeat(
+                    self._hello.token,
+                    welcome.incarnation,
+                    threaded=self._thread is not None,
+                    stopped=False,
+                    phase=Phase.COMPUTE,
+                    progress=self._count,
+                    step=0,
+                )
             transport.send(self._codec.encode(message))  # the Hello handshake also counts as a heartbeat
             if self._count == HELLOS_BEFORE_PROBE and not self._guard_has_replied:
                 transport.send(GUARD_PROBE)  # every guard answers this version probe
