@@ -153,6 +153,8 @@ PURE = {
     "lighthouse.quorum.requests",
     "lighthouse.recovery",
     "lighthouse.rendezvous.formation",
+    "lighthouse.rendezvous.node_state",
+    "lighthouse.rendezvous.offers",
     "lighthouse.rendezvous.replacement",
     "lighthouse.rendezvous.requests",
     "lighthouse.rendezvous.run",

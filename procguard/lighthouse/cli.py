@@ -145,6 +145,13 @@ def main(config: Path | None, owner: tuple[str, str], job_public_key: str, **fla
 
 
 def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: str) -> None:
+    """Bind the ports, and run the lighthouse until a stop signal arrives.
+
+    Args:
+        owner: the ID of the launcher that has started this lighthouse inside its job (*embedded*), or empty.
+        launch: the settings that identify that launcher's job.
+        job_public_key: if set, the key of the job's clients. It replaces ``config.keys``.
+    """
     request_short_time_slice()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.

@@ -8,6 +8,9 @@ The event loop reads messages in batches. Handling a message only updates its se
 quorum. In one *turn*, the loop reads batches until its inbox is empty or a time limit expires. The core
 checks timeouts only on the ``TurnEnded`` event, so that a replica does not time out while its heartbeat is
 still queued.
+
+A lighthouse that runs inside a job can be replaced by one on another node. From the moment that this may have
+happened, the core is *fenced*: it forms no more quorums, and only informs launchers that it has retired.
 """
 
 from __future__ import annotations
@@ -198,7 +201,9 @@ class Core:
         if not self.node_list.is_retired and self.node_list.retire_if_replaceable(now):
             for job in self.members.jobs.values():
                 if job.standing is not None:
-                    job.notices.regroup(Regroup(job.standing.quorum_id, job.standing.formation, 0, True))
+                    job.notices.regroup(
+                        Regroup(job.standing.quorum_id, job.standing.formation, at_step=0, is_over=True)
+                    )
                 if batch := job.notices.flush(self._ids.epoch, now):
                     self._outbox.effects.append(Publish(job.job_id, batch))
         return self.node_list.is_retired
@@ -218,6 +223,7 @@ class Core:
             self.counters["messages that only a lighthouse sends"] += 1
 
     def _resync(self, peer: bytes, resync: Resync, now: float) -> None:
+        """Send a rank the failure notifications that it has missed."""
         slot = self.members.find(peer, resync.token)
         if slot is None:
             return
@@ -238,6 +244,7 @@ class Core:
             job.standing.renew(now)
 
     def _lookup(self, peer: bytes, lookup: Lookup, now: float) -> None:
+        """Send a rank the address at which its replica's ranks coordinate."""
         slot = self.members.find(peer, lookup.token)
         if slot is None:
             return
@@ -252,6 +259,7 @@ class Core:
         self._outbox.send(peer, self.snapshot(request.job_id, now))
 
     def _feed_request(self, peer: bytes, request: FeedRequest, now: float) -> None:
+        """Answer a launcher that reports the job's summary (*account*), or polls for its events (*feed*)."""
         if request.account is not None:
             receipt = self._accounts.report(request.job_id, request.token, request.account, now)
             self._outbox.send(peer, FeedAnswer(receipt=receipt))

@@ -123,7 +123,7 @@ class Outbox:
         self._acks: list[SendMessage] = []
         self.deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self.withhold: Callable[[Log], bool] | None = None
-        """Returns True if it has taken charge of posting an alert."""
+        """A filter that returns True if it takes charge of posting an alert, which is then only logged."""
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to one connection. Does nothing if ``peer`` is empty."""

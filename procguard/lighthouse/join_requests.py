@@ -156,7 +156,8 @@ class JoinRequests:
         return member
 
     def _new_slot(self, member: Member, hello: Hello, now: float) -> Slot:
-        slot = member.slots[hello.group_rank] = Slot(member, hello, now)
+        slot = Slot(member, hello, now)
+        member.slots[hello.group_rank] = slot
         self._members.by_token[hello.token] = slot
         reconnected = hello.claim is not None
         if reconnected:

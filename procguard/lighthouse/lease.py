@@ -1,5 +1,9 @@
 """Stores the lighthouse's lease as numbered files in a job's checkpoint directory.
 
+The *lease* is the right of one launcher (a node's ``procguard-run``) to host the job's lighthouse. Its newest
+record names the holder and its address, so other launchers and commands find the lighthouse there. It is
+unrelated to the heartbeat timeouts in ``leases``.
+
 Taking, renewing and releasing the lease are one operation: create the next number exclusively. All functions
 can block on a hung file system or an unreachable bucket.
 
@@ -48,8 +52,9 @@ def read_lease(directory: Location, known: int = 0) -> LeaseRecord | None:
         known: the number of a record that the caller has seen, which shortens the search in a bucket.
     """
     storage = storage_at(directory, RETRY_S)
-    is_bucket = isinstance(directory, BucketUrl)
-    return _newest(storage, _probe(storage, known, _read_hint(storage)) if is_bucket else _list(storage))
+    if isinstance(directory, BucketUrl):
+        return _newest(storage, _probe(storage, known, _read_hint(storage)))
+    return _newest(storage, _list(storage))
 
 
 def append_lease(directory: Location, record: LeaseRecord) -> LeaseRecord | None:
@@ -114,6 +119,7 @@ def find_lease(directory: Location) -> LeaseRecord:
 
 
 def _newest(storage: Storage, numbers: list[int]) -> LeaseRecord | None:
+    """Return the newest readable record, under the highest of ``numbers``, which are sorted newest first."""
     for number in numbers:
         with suppress(FileNotFoundError, NotRegularFile, ValueError, RecursionError, UsageError):
             record = msgspec.json.decode(
@@ -154,6 +160,7 @@ def _create_file(storage: Storage, record: LeaseRecord) -> bool:
 
 
 def _append_object(storage: Storage, record: LeaseRecord) -> LeaseRecord | None:
+    """Do the work of ``append_lease`` in a bucket, which includes moving the hint and pruning."""
     number = record.number
     is_created = storage.create(_name(number), msgspec.json.encode(record))
     hint = _read_hint(storage)
@@ -176,7 +183,10 @@ def _read_hint(storage: Storage) -> int:
 
 
 def _probe(storage: Storage, known: int, hint: int) -> list[int]:
-    """Return the newest numbers, like ``_list``. Lists only a lease that has no valid hint."""
+    """Return the newest numbers, like ``_list``. Lists only a lease that has no valid hint.
+
+    Starting at a record that exists, double the distance until a number is absent, and then bisect.
+    """
 
     def exists(number: int) -> bool:
         with suppress(FileNotFoundError):
@@ -192,8 +202,12 @@ def _probe(storage: Storage, known: int, hint: int) -> list[int]:
     first = present
     absent = present + 1
     while exists(absent):
-        present, absent = absent, 2 * absent - first
+        present = absent
+        absent = 2 * absent - first
     while absent - present > 1:
         middle = (present + absent) // 2
-        present, absent = (middle, absent) if exists(middle) else (present, middle)
+        if exists(middle):
+            present = middle
+        else:
+            absent = middle
     return list(range(present, max(0, present - RECORDS_KEPT), -1))

@@ -217,6 +217,7 @@ class Leases:
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + extra_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
+        """Clear the suspicion of a rank that is in contact again, and of its member if all ranks are."""
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
         if (

@@ -111,7 +111,8 @@ class MemberList:
             self._outbox.send(peer, HelloWanted(self._ids.epoch))
             return
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
-            slot.step = slot.member.step = leave.step
+            slot.step = leave.step
+            slot.member.step = leave.step
             self.launches.departed(slot.member, leave.reason, leave.is_main)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
@@ -171,6 +172,7 @@ class MemberList:
         if job is None or not dead.boot_id or not dead.start_time:
             return []
         slots = [slot for member in job.members.values() for slot in member.slots.values()]
+        # The boot ID identifies the machine, so the first field, the host name, is not compared.
         return [slot for slot in slots if slot.process[1:] == dead[1:]]
 
     def operator_request(self, peer: bytes, command: Kill | Drain, operator: str, now: float) -> None:
@@ -259,7 +261,7 @@ class MemberList:
         ``last`` is the job's quorum at the time the notifications were published.
         """
         live = [member for member in job.members.values() if member.live]
-        told_count = sum(bool(slot.topic) and not slot.suspect for m in live for slot in m.slots.values())
+        notified_ranks = sum(bool(slot.topic) and not slot.suspect for m in live for slot in m.slots.values())
         for notice in batch.notices:
             member = job.members.get(notice.replica_id)
             slots = member.slots.values() if member and member.incarnation == notice.incarnation else ()
@@ -268,7 +270,7 @@ class MemberList:
                 last,
                 now,
                 silent_s=now - min([slot.heartbeat_at for slot in slots], default=now),
-                notified_ranks=told_count,
+                notified_ranks=notified_ranks,
                 hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMES_SHOWN_MAX],
             )
         if batch.notices and not live:

@@ -60,6 +60,8 @@ s, or ``join_timeout`` if that is longer.
 
 
 class Trigger(Enum):
+    """An event that can change a member's state."""
+
     HELLO = auto()
     HEARTBEAT = auto()
     CONNECTION_LOST = auto()
@@ -240,7 +242,9 @@ class Member:
     """Whether the member is about to be restarted, because one of its nodes was evicted."""
 
     def __post_init__(self, now: float) -> None:
-        self.state_since = self.idle_since = self.answered_at = now
+        self.state_since = now
+        self.idle_since = now
+        self.answered_at = now
         self.watchdog = Watchdog(now)
 
     @property
@@ -284,8 +288,9 @@ class Member:
 
     @property
     def is_mirrored(self) -> bool:
-        reports = [slot.saved[0] for slot in self.slots.values() if slot.saved]
-        return bool(reports) and all(report.mirror_age_s is not None for report in reports)
+        """Whether the ranks report that their snapshots have copies on other nodes."""
+        reports = [slot.saved for slot in self.slots.values() if slot.saved]
+        return bool(reports) and all(report.mirror_age_s is not None for report, _ in reports)
 
     @property
     def newest_step(self) -> int:
@@ -318,12 +323,14 @@ class Member:
 
     def end_request(self, now: float) -> None:
         self.request = None
-        self.idle_since, self.idle_start_step = now, self.step
+        self.idle_since = now
+        self.idle_start_step = self.step
 
     def update_idle_time(self, now: float) -> None:
         """Reset the idle time if the step has changed, since a standing quorum trains without requests."""
         if self.step != self.idle_start_step and self.request is None:
-            self.idle_since, self.idle_start_step = now, self.step
+            self.idle_since = now
+            self.idle_start_step = self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
         """Return whether the member has gone too long without requesting a quorum or finishing a step.
@@ -381,7 +388,7 @@ class Job:
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
 
     def feed(self, now: float) -> Feed:
-        """Return the feed of the latest launch."""
+        """Return the latest launch's feed: the events from which launchers build the job's report."""
         if self._feed is None or self._feed_launch is not self.launch:
             self._feed = self.launch.take_feed(now) if self.launch else Feed(now)
             self._feed_launch = self.launch
@@ -398,9 +405,13 @@ class Job:
             self.health.dropout = None
 
     def _describe_restored_quorum(self, step: int, now: float) -> None:
-        """The previous lighthouse may have exited before any launcher had read about its last quorum."""
+        """Add the previous lighthouse's last quorum to the event feed.
+
+        The previous lighthouse may have exited before any launcher had read about its last quorum.
+        """
         for name, incarnation in self.last_quorum.members if self.last_quorum else ():
-            if (member := self.members.get(name)) and not self.has_ended(name, incarnation):
+            member = self.members.get(name)
+            if member and not self.has_ended(name, incarnation):
                 hosts = tuple(sorted({slot.process.host for slot in member.slots.values()}))
                 self.feed(now).add(FeedEvent(EventKind.JOIN, step, name, hosts, str(incarnation)), now)
         self.feed(now).add(FeedEvent(EventKind.QUORUM, step), now)

@@ -2,6 +2,9 @@
 
 A check that most nodes fail is distrusted: its cause is probably a switch, a driver version or the check
 itself, and retiring those nodes would end the job.
+
+Each node's agent tests its own hardware, and sends the lighthouse a ``CheckReport``. The answer is to stay,
+to *retire* (leave the job), or to wait for more results and report again.
 """
 
 from __future__ import annotations
@@ -38,9 +41,12 @@ class _Job:
     results: dict[tuple[str, ...], _Result] = field(default_factory=dict)
     """The latest result of each agent, by its hardware."""
     retired: dict[str, _Result] = field(default_factory=dict)
+    """The result that led to each retirement, by hardware ID."""
 
 
 class NodeCheckResults:
+    """The latest check results of all jobs."""
+
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._jobs: dict[str, _Job] = {}
@@ -49,10 +55,13 @@ class NodeCheckResults:
         self._outbox.send(peer, self.decide(report, now))
 
     def decide(self, report: CheckReport, now: float) -> CheckAnswer:
-        job = self._jobs[report.job_id] = self._jobs.pop(report.job_id, _Job())
+        """Record a node's result, and return whether the node stays, retires or waits."""
+        job = self._jobs.pop(report.job_id, _Job())
+        self._jobs[report.job_id] = job  # reinserted, so that the least recently used job is dropped
         drop_oldest(self._jobs, JOBS_MAX)
         for name in report.hardware:
-            if (earlier := job.retired.get(name)) and now - earlier.at < REMEMBER_S:
+            earlier = job.retired.get(name)
+            if earlier and now - earlier.at < REMEMBER_S:
                 text = f"the job has retired this machine until it reboots, because {earlier.report.reason}"
                 return CheckAnswer(CheckDecision.RETIRE, clipped(text))
         job.results[report.hardware] = _Result(report, now)
@@ -61,7 +70,8 @@ class NodeCheckResults:
             return CheckAnswer(CheckDecision.STAY)
         decision = CheckDecision.RETIRE if report.is_isolated else _compare(job, report, now)
         if decision is CheckDecision.RETIRE:
-            result = job.results[report.hardware] = _Result(report, now, is_retired=True)
+            result = _Result(report, now, is_retired=True)
+            job.results[report.hardware] = result
             for name in report.hardware:
                 job.retired[name] = result
                 drop_oldest(job.retired, AGENTS_MAX)
@@ -70,6 +80,11 @@ class NodeCheckResults:
 
 
 def _compare(job: _Job, report: CheckReport, now: float) -> CheckDecision:
+    """Decide on a node that has failed a check.
+
+    It stays if most nodes fail each of its failed checks. Otherwise, it retires once half of the nodes have
+    passed or it has waited long enough.
+    """
     results = [
         result
         for result in job.results.values()
@@ -77,13 +92,10 @@ def _compare(job: _Job, report: CheckReport, now: float) -> CheckDecision:
     ]
     known = len({result.report.host for result in results})
     nodes = max(report.nodes, known)
-    failing = min(
-        (
-            {result.report.host for result in results if check in result.report.failed}
-            for check in report.failed
-        ),
-        key=len,
-    )
+    hosts_per_check = [
+        {result.report.host for result in results if check in result.report.failed} for check in report.failed
+    ]
+    failing = min(hosts_per_check, key=len)
     if len(failing) > max(1, nodes / 2):
         for earlier in results:  # nodes that reported too early to see the majority may return
             if earlier.is_retired and set(earlier.report.failed) <= set(report.failed):

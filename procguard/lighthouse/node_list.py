@@ -1,9 +1,17 @@
 """Tracks the launchers of an embedded lighthouse, assigns their ranks, and enforces the lease. Does no I/O.
 
-``wire.node_list_messages`` defines the terms, and ``agent.discovery.hosting`` is the launchers' side.
+A *launcher* is the ``procguard-run`` process of one node, identified by a *token*. A lighthouse is *embedded*
+if a launcher, its *owner*, has started it. Every launcher repeats a ``NodeListRequest``, which ``Core``
+passes to ``NodeList.request``. ``agent.discovery.hosting`` is the launchers' side.
 
-The lighthouse *retires* when a launcher may have replaced it. This fence is here and not in the owner, so
-that it also holds while the owner is frozen.
+**Ranks.** A launcher *claims* the node rank that it has or wants. One without a rank is a *spare*, which gets
+a rank that is vacant or whose launcher is silent. Each assignment has an increasing ID, its *grant*, which
+settles conflicting claims. Without spares, idle nodes *regroup*: they change ranks to complete a replica.
+
+**The lease** is the owner's right to host the lighthouse, which it renews in shared storage. Once the lease
+lapses, a launcher that is out of contact may *take over* by starting another lighthouse. This lighthouse
+*retires* when that may have happened. This fence is here and not in the owner, so that it also holds while
+the owner is frozen.
 """
 
 from __future__ import annotations
@@ -12,6 +20,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.ids import IdSequence
@@ -47,6 +56,8 @@ _PREDECESSOR = ""
 
 @dataclass
 class _Launcher:
+    """A launcher's last request, and its place in the job."""
+
     heard_at: float
     heard_number: int
     """The lease number at ``heard_at``."""
@@ -54,6 +65,7 @@ class _Launcher:
     command: str = ""
     step: int = 0
     can_succeed: bool = False
+    """Whether the launcher would take over if this lighthouse were lost."""
     is_rank_fixed: bool = False
     rank: int | None = None
     grant: Incarnation | None = None
@@ -61,6 +73,14 @@ class _Launcher:
     """Whether this lighthouse has chosen the launcher's rank."""
     barred: set[int] = field(default_factory=set)
     """The ranks on which the script failed while this launcher was a spare."""
+
+
+class _Counts(NamedTuple):
+    """A summary of the responsive launchers. ``NodeListAnswer`` describes the fields."""
+
+    present: int = 0
+    ranked: int = 0
+    has_successor: bool = False
 
 
 class NodeList:
@@ -92,29 +112,35 @@ class NodeList:
         self._outbox = outbox
         self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
         self._claims_until = now + CLAIMS_S if options.restarted else now
+        """Until this time, no launcher gets a rank that a silent one may still claim."""
         self._by_rank: dict[int, _Launcher] = {}
         self._left_at: dict[int, float] = {}
         """When a launcher last gave up each rank."""
-        self._began_at = self._regroup_at = now
+        self._began_at = now
+        self._regroup_at = now
         self._other_commands: set[str] = set()
         """The commands of other jobs that have tried to use the owner's port."""
         self._doubted_since: dict[str, float] = {}
-        self._directory = self._stop_request = ""
-        self._number = self._grants = 0
-        self._is_lease_lost = self._has_failure = False
+        self._directory = ""
+        self._stop_request = ""
+        self._lease_number = 0
+        self._grant_count = 0
+        self._is_lease_lost = False
+        self._has_failure = False
         self._counted_at = -inf
-        self._counts = (0, 0, False)
+        self._counts = _Counts()
 
     # --- the lease
 
     def update_lease(self, peer: bytes, update: LeaseUpdate, now: float) -> None:
+        """Record the owner's report that it has renewed or lost the lease."""
         if update.owner != self._owner:
             return
         self.lease = update
-        if not self._number:
+        if not self._lease_number:
             for launcher in self._launchers.values():
                 launcher.heard_number = update.number
-        self._number = max(self._number, update.number)
+        self._lease_number = max(self._lease_number, update.number)
         self._is_lease_lost |= update.is_lost
         valid_until = inf if update.valid_until is None else update.valid_until
         self.lease_until = -inf if self._is_lease_lost else valid_until
@@ -124,7 +150,10 @@ class NodeList:
                     del self._launchers[token]
 
     def retire_if_replaceable(self, now: float) -> bool:
-        """Call this while the lease has lapsed. A lapse alone is harmless if all launchers are in contact."""
+        """Retire if another launcher may have taken over, and return whether this lighthouse is retired.
+
+        Call this while the lease has lapsed. A lapse alone is harmless if all launchers are in contact.
+        """
         if self._is_lease_lost or any(
             token != self._owner and now - launcher.heard_at >= SILENT_S and not self._is_forgotten(launcher)
             for token, launcher in self._launchers.items()
@@ -135,25 +164,33 @@ class NodeList:
         return self.is_retired
 
     def stalled(self, gap_s: float, now: float) -> None:
+        """Give the launchers time to report again, after the lighthouse itself was stalled for ``gap_s``."""
         if gap_s >= SILENT_S:
             self._claims_until = now + CLAIMS_S
 
     def _is_forgotten(self, launcher: _Launcher) -> bool:
-        return self._number - launcher.heard_number > RENEWALS_REMEMBERED
+        return self._lease_number - launcher.heard_number > RENEWALS_REMEMBERED
 
     def stop_all(self, peer: bytes, drain: Drain, operator: str) -> None:
+        """Record an operator's request to stop all launchers. Each receives it with its next answer."""
         self._stop_request = clipped(f"{operator}: {drain.reason}" if drain.reason else operator)
         self._outbox.send(peer, OperatorAnswer(drain.replica_id, drain.incarnation, OperatorResult.DONE))
 
     # --- ranks
 
     def request(self, peer: bytes, request: NodeListRequest, now: float) -> None:
+        """Answer a launcher with its rank and the job's state. A *visiting* launcher does not join."""
         answer = NodeListAnswer(self._ids.epoch, self._owner, self._launch, self.is_retired)
         owner = self._launchers.get(self._owner)
         if self._owner and request.launch == self._launch:
             if request.presence is Presence.VISITING and request.rank == 0 and owner:
+                # A job has only one node 0, so a second one with another command is of another job.
                 self._other_commands |= {request.command} - {owner.command}
-            if request.presence is Presence.PRESENT and not self.is_retired and self._doubts(request, now):
+            if (
+                request.presence is Presence.PRESENT
+                and not self.is_retired
+                and self._may_be_of_other_job(request, now)
+            ):
                 self._remove(request, now)
                 problem = OTHER_JOB if owner else "the lighthouse is starting"
                 answer = answer._replace(problem=problem, is_other_job=owner is not None)
@@ -161,7 +198,7 @@ class NodeList:
                 self._directory = self._directory or request.directory
                 if not self.is_retired and request.presence is not Presence.VISITING:
                     answer = self._admit(answer._replace(stop_request=self._stop_request), request, now)
-                answer = answer._replace(directory=self._directory, lease_number=self._number)
+                answer = answer._replace(directory=self._directory, lease_number=self._lease_number)
         if owner is not None and request.token == self._owner:
             self._stop_request = self._stop_request or request.stop_request
             answer = self._with_hosts(answer, now) if request.node_count else answer
@@ -180,7 +217,7 @@ class NodeList:
             spares=tuple(launcher.host for launcher in alive if launcher.rank is None),
         )
 
-    def _doubts(self, request: NodeListRequest, now: float) -> bool:
+    def _may_be_of_other_job(self, request: NodeListRequest, now: float) -> bool:
         """Return whether the launcher may be of another job with the same address and settings.
 
         A job may run different commands on its nodes. But it has one node 0, and needs no other command if
@@ -191,18 +228,21 @@ class NodeList:
             return True
         if not request.unnamed_nodes or request.token == self._owner or request.token in self._launchers:
             return False
-        if owner is None or request.command == owner.command:
-            return owner is None
-        alike = sum(
+        if owner is None:
+            return True
+        if request.command == owner.command:
+            return False
+        with_owner_command = sum(
             launcher.command == owner.command and now - launcher.heard_at < SILENT_S
             for launcher in self._launchers.values()
         )
-        if request.command in self._other_commands or alike >= request.unnamed_nodes:
+        if request.command in self._other_commands or with_owner_command >= request.unnamed_nodes:
             return True
         drop_oldest(self._doubted_since, GROUPS_KEPT_MAX)
         return now - self._doubted_since.setdefault(request.token, now) < DOUBT_S
 
     def _admit(self, answer: NodeListAnswer, request: NodeListRequest, now: float) -> NodeListAnswer:
+        """Add, update or remove a launcher of this job, and return ``answer`` with its rank."""
         if request.presence is not Presence.PRESENT:
             self._remove(request, now)
             return answer
@@ -210,7 +250,8 @@ class NodeList:
         if launcher is None:
             if len(self._launchers) >= GROUPS_KEPT_MAX:
                 return answer._replace(problem=f"the job has {GROUPS_KEPT_MAX} nodes, which is the limit")
-            launcher = self._launchers[request.token] = _Launcher(now, self._number)
+            launcher = _Launcher(now, self._lease_number)
+            self._launchers[request.token] = launcher
             self._counted_at = -inf
         self._ids.observe(request.epoch, request.host)
         launcher.host = request.host
@@ -218,7 +259,7 @@ class NodeList:
         launcher.step = request.step
         # A launcher that gets no answers may take over, even though its requests arrive.
         launcher.heard_at = now - request.silent_s
-        launcher.heard_number = self._number
+        launcher.heard_number = self._lease_number
         launcher.can_succeed = request.can_succeed
         launcher.is_rank_fixed = request.is_rank_fixed
         problem = ""
@@ -237,6 +278,7 @@ class NodeList:
     def _claim(
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
     ) -> str:
+        """Give the launcher the rank that it requests. Return why that is impossible, or "" on success."""
         other = self._by_rank.get(rank)
         unset = Incarnation(0, 0)
         if (
@@ -257,6 +299,7 @@ class NodeList:
         return ""
 
     def _assign_spare(self, launcher: _Launcher, request: NodeListRequest, now: float) -> None:
+        """Give a spare the lowest rank that is free for it, if there is one."""
         if now < self._claims_until or now - launcher.heard_at >= SILENT_S:
             return
         for rank in range(min(request.node_count, GROUPS_KEPT_MAX)):
@@ -283,8 +326,8 @@ class NodeList:
             return
         if not all(finisher.is_main and finisher.group == FIRST_REPLICA for finisher in deciders(finishers)):
             return
-        span = min(request.node_count, GROUPS_KEPT_MAX) // max(1, launch.record.replicas)
-        for rank in range(max(1, span)):
+        nodes_per_replica = min(request.node_count, GROUPS_KEPT_MAX) // max(1, launch.record.replicas)
+        for rank in range(max(1, nodes_per_replica)):
             if self._silent_s(rank, now) >= SAVER_SILENCE_S and rank not in launcher.barred:
                 launch.record.restarted(FIRST_REPLICA)  # so that its rendezvous stops waiting for the node
                 self._assign(launcher, rank, None)
@@ -365,20 +408,26 @@ class NodeList:
         launch = self._launches.latest.get(job_id)
         rounds = [run.round for run in self._runs.values() if run.round and not run.cancel_reason]
         replicas = {node.offer.replica for latest in rounds for node in latest.nodes}
-        return launch is not None and any(
-            not (member.live and member.complete) and launch.may_lose_state_without(member)
-            for replica in replicas
-            if replica and replica.job_id == job_id and (member := launch.members.get(replica.group))
-        )
+        if launch is None:
+            return False
+        for replica in replicas:
+            if replica is None or replica.job_id != job_id:
+                continue
+            member = launch.members.get(replica.group)
+            if member and not (member.live and member.complete) and launch.may_lose_state_without(member):
+                return True
+        return False
 
     def _assign(
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, *, was_spare: bool = False
     ) -> None:
+        """Give a rank to a launcher, with a new grant unless it has one. The last holder loses the rank."""
         if (other := self._by_rank.get(rank)) is not None:
-            other.rank = other.grant = None
-        self._grants += 1
+            other.rank = None
+            other.grant = None
+        self._grant_count += 1
         launcher.rank = rank
-        launcher.grant = grant or Incarnation(self._ids.epoch, self._grants)
+        launcher.grant = grant or Incarnation(self._ids.epoch, self._grant_count)
         self._by_rank[rank] = launcher
         self._counted_at = -inf
         launcher.was_spare = was_spare
@@ -395,7 +444,7 @@ class NodeList:
                 for other in self._launchers.values():
                     other.barred.add(launcher.rank)
 
-    def _count(self, now: float) -> tuple[int, int, bool]:
+    def _count(self, now: float) -> _Counts:
         """Return the answer's counts. They are cached, because every launcher requests them."""
         if now - self._counted_at >= SILENT_S / 10:
             alive = {
@@ -410,16 +459,18 @@ class NodeList:
                 launcher.can_succeed for token, launcher in alive.items() if token != self._owner
             )
             self._counted_at = now
-            self._counts = (len(alive), ranked, has_successor)
+            self._counts = _Counts(len(alive), ranked, has_successor)
         return self._counts
 
     def _outcome(self, job_id: str, now: float) -> OutcomeView | None:
-        if (run := self._runs.get(job_id)) is not None and run.end is not RunEnd.OPEN:
+        """Return how the job has ended, or None if it has not."""
+        run = self._runs.get(job_id)
+        if run is not None and run.end is not RunEnd.OPEN:
             outcome = JobOutcome.FINISHED if run.end is RunEnd.SUCCEEDED else JobOutcome.FAILED
             return OutcomeView(outcome, is_final=True)
         if (launch := self._launches.latest.get(job_id)) is None:
             return None
         if launch.current_record().is_final:
             return launch.view(now)
-        has_failed = self._has_failure and not self._count(now)[1]
+        has_failed = self._has_failure and not self._count(now).ranked
         return launch.view(now)._replace(outcome=JobOutcome.FAILED) if has_failed else None

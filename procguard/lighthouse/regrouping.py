@@ -1,6 +1,9 @@
 """Decides which nodes of incomplete replicas move to other node ranks, to form a complete one. Does no I/O.
 
 A replica that spans several nodes has consecutive node ranks, and trains only if all of them have a node.
+
+For example, if two replicas of two nodes each lose one node, neither can train. Moving one survivor to the
+other replica's vacant rank lets that replica continue. ``NodeList`` calls ``moves`` when there is no spare.
 """
 
 from __future__ import annotations
@@ -25,21 +28,28 @@ class RankState(Enum):
 def moves(ranks: Sequence[RankState], steps: Sequence[int]) -> dict[int, int]:
     """Return the new rank by old rank, for the nodes that complete one more replica. It may be empty.
 
+    The incomplete replicas are tried in order of priority. The first one whose vacant ranks can all be filled
+    gets the idle nodes of the others, starting with the lowest priority.
+
     Args:
         ranks: the state of each node rank.
         steps: the last known step of each replica.
     """
-    span = len(ranks) // len(steps)
-    replicas = [ranks[index * span : (index + 1) * span] for index in range(len(steps))]
+    replica_size = len(ranks) // len(steps)
+    replicas = [ranks[index * replica_size : (index + 1) * replica_size] for index in range(len(steps))]
 
     def priority(index: int) -> tuple[int, int, int]:
         # Pinned nodes can train nowhere else. A node that stays keeps its snapshots in memory.
-        pinned, idle = map(replicas[index].count, (RankState.PINNED, RankState.IDLE))
-        return pinned, steps[index] if pinned or idle else -1, idle
+        pinned = replicas[index].count(RankState.PINNED)
+        idle = replicas[index].count(RankState.IDLE)
+        step = steps[index] if pinned or idle else -1
+        return pinned, step, idle
 
     def find(index: int, state: RankState) -> list[int]:
         return [
-            index * span + offset for offset, rank_state in enumerate(replicas[index]) if rank_state is state
+            index * replica_size + offset
+            for offset, rank_state in enumerate(replicas[index])
+            if rank_state is state
         ]
 
     incomplete = [
@@ -49,7 +59,7 @@ def moves(ranks: Sequence[RankState], steps: Sequence[int]) -> dict[int, int]:
     idle = [rank for index in reversed(incomplete) for rank in find(index, RankState.IDLE)]
     for index in incomplete:
         gaps = find(index, RankState.VACANT)
-        donors = [rank for rank in idle if rank // span != index]
+        donors = [rank for rank in idle if rank // replica_size != index]
         if len(donors) >= len(gaps) and not {RankState.BARRED, RankState.UNAVAILABLE} & {*replicas[index]}:
             return dict(zip(donors, gaps, strict=False))
     return {}

@@ -188,7 +188,7 @@ class Service:
         batch = self._transport.drain(1)
         for inbound in batch:
             is_heartbeat = self._receive(inbound, now)
-        self._burst.count(is_heartbeat, now)
+        self._burst.count(1 if is_heartbeat else 0, now)
         has_effects = self._has_sent or self._log_lines or self._core.has_pending_work
         if is_heartbeat and now < deadline and not has_effects:
             return True
@@ -207,7 +207,11 @@ class Service:
             count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
             self._saw_invalid = False
             batch = self._transport.drain(count_max)
-            self._burst.count(sum([self._receive(inbound, now) for inbound in batch]), now)
+            heartbeats = 0
+            for inbound in batch:
+                if self._receive(inbound, now):
+                    heartbeats += 1
+            self._burst.count(heartbeats, now)
             if len(batch) < count_max or now >= read_until:
                 return now
             self._step(BatchEnded(), now)
@@ -260,7 +264,7 @@ class Service:
         return False
 
     def _receive_from_guest(self, frame: GuestFrame, now: float) -> None:
-        """Pass on only the requests that change nothing."""
+        """Handle a frame from a client without the job's key, which may only send read-only requests."""
         message = self._decoded(frame.payload, now)
         if type(message) is SnapshotRequest:
             self._levels.record(frame.peer, message)
@@ -368,7 +372,8 @@ class _RateLimitedLog:
     def suppresses(self, now: float) -> bool:
         """Return whether the rate limit blocks a message now. If so, count the message as suppressed."""
         too_early = now < self._next_at
-        self._suppressed += too_early
+        if too_early:
+            self._suppressed += 1
         return too_early
 
     def write(

@@ -81,6 +81,7 @@ def _job_view(job: Job, run: RunView | None, account: Account | None, now: float
 
 
 def _saved_state(job: Job, now: float) -> SavedState | None:
+    """Combine the ranks' reports into the ages of the job's newest snapshot, checkpoint and mirror."""
     slots = [slot for member in job.members.values() for slot in member.slots.values()]
     reports = [(*slot.saved, slot.member.live) for slot in slots if slot.saved]
     if not reports:

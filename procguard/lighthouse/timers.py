@@ -70,7 +70,8 @@ class Timers:
     def __init__(self) -> None:
         self.leases: Timeouts[Slot] = Timeouts()
         self.others: Timeouts[tuple[Timer, Any]] = Timeouts()
-        self._first_reconnect_at = self._last_reconnect_at = -inf
+        self._first_reconnect_at = -inf
+        self._last_reconnect_at = -inf
         self._reconnect_wait_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:

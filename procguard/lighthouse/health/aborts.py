@@ -1,4 +1,8 @@
-"""Aborts a training step on replicas (*members*) that would otherwise block until a collective times out."""
+"""Aborts a training step on replicas (*members*) that would otherwise block until a collective times out.
+
+``HealthMonitor`` calls these functions periodically, with the members of the job's last quorum. A member that
+has a pending quorum ``request`` has already left the step.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,13 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 def abort_if_link_broken(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
     """Abort a step that is stuck on a broken link, if the job can continue without the faulty members."""
     blamed = assign_blame(job, members, {}) if job.health.current_failed_links else {}
-    cleared = [member for name in blamed for member in quarantined_because_of(job, name)]
-    if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
-        _abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}", outbox)
+    readmissible = [member for name in blamed for member in quarantined_because_of(job, name)]
+    if not blamed:
+        return
+    unblamed = [member for member in members if member.replica_id not in blamed]
+    if can_continue(job, [*unblamed, *readmissible]):
+        culprit = min(blamed)
+        _abort(job, members, f"replica {culprit} failed a probe: {blamed[culprit].reason}", outbox)
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, outbox: Outbox) -> bool:
@@ -55,6 +63,8 @@ def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> 
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
+        if member.request:
+            continue
         # Replicas on older ProcGuard releases do not understand ``Abort``, so send them ``Excluded``.
-        for slot in () if member.request else member.slots.values():
+        for slot in member.slots.values():
             outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))

@@ -1,6 +1,9 @@
 """Derives a job's health state from its committed steps and from what its replicas (*members*) are doing.
 
 A member *heals* by loading the training state from a peer.
+
+``assess`` is the entry point, which ``HealthMonitor`` calls periodically. ``health_view`` and ``cost_view``
+build the answers to status requests.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ _WAITING_PHASES = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 
 
 class Assessment(NamedTuple):
+    """A job's health state at one moment, with its explanation."""
+
     state: HealthState
     reason: str = ""
     waited_for: tuple[str, ...] = ()
@@ -37,11 +42,9 @@ class Assessment(NamedTuple):
 
 def quorum_members(job: Job) -> list[Member]:
     """Return the live members of the job's last quorum."""
-    found = (
-        [(job.members.get(name), incarnation) for name, incarnation in job.last_quorum.members]
-        if job.last_quorum
-        else []
-    )
+    if not job.last_quorum:
+        return []
+    found = [(job.members.get(name), incarnation) for name, incarnation in job.last_quorum.members]
     return [
         member
         for member, incarnation in found
@@ -51,11 +54,9 @@ def quorum_members(job: Job) -> list[Member]:
 
 def busy_ranks(member: Member) -> list[Slot]:
     """Return the ranks of a member that are not waiting for their peers."""
-    return (
-        []
-        if member.request
-        else [slot for slot in member.slots.values() if slot.phase not in _WAITING_PHASES]
-    )
+    if member.request:
+        return []
+    return [slot for slot in member.slots.values() if slot.phase not in _WAITING_PHASES]
 
 
 def healing_replicas(
@@ -71,6 +72,7 @@ def healing_replicas(
 
 
 def assess(job: Job, now: float) -> Assessment:
+    """Return the job's current health. A pause or a heal takes precedence over a stall."""
     progress = job.health.progress
     if not any(member.live for member in job.members.values()):
         return _assess_without_members(job)
@@ -132,7 +134,7 @@ def _describe_failures(job: Job) -> str:
 def _assess_stall(job: Job, members: Sequence[Member], headline: str, now: float) -> Assessment:
     health = job.health
     why, waited_for = _stall_cause(job, members)
-    culprit = "" if why == _ALL_BUSY else "".join(waited_for[:1])
+    culprit = waited_for[0] if waited_for and why != _ALL_BUSY else ""
     if (dropout := health.dropout) is not None:
         if not waited_for:
             culprit = dropout.replica_id
@@ -145,6 +147,7 @@ def _assess_stall(job: Job, members: Sequence[Member], headline: str, now: float
 
 
 def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, ...]]:
+    """Return why the job is stalled, and the IDs of the replicas that it waits for."""
     if job.standing is not None and job.standing.is_unreachable:
         return "no heartbeats from any member of the quorum, which may still be training", ()
     waiting = job.waiting

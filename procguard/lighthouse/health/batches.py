@@ -86,11 +86,13 @@ class Batches:
         num_replicas: int,
         findings: Findings,
     ) -> None:
+        """Add a batch that has just failed to ``findings``, if it is now suspected or certain to be bad."""
         known = self.bad.get(batch)
         is_repeated = failures.attempts >= SUSPECT_BATCH_FAILURES_MIN
         is_certain = not failures.failed_on.isdisjoint(succeeded) and len(failures.failed_on) > 1
         is_certain = is_certain or (is_repeated and num_replicas == 1)
-        if (is_certain or is_repeated) and (known is None or is_certain > known.is_certain):
+        is_new_finding = known is None or (is_certain and not known.is_certain)
+        if (is_certain or is_repeated) and is_new_finding:
             text = (
                 f"batch {batch} (samples {report.samples}) fails on "
                 f"{format_replicas(sorted(failures.failed_on))} with {report.error}"

@@ -23,6 +23,7 @@ HANG_TIMEOUT_S_MIN = 15.0
 
 
 def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
+    """Evict the hung replicas among ``members``, the job's last quorum. ``HealthMonitor`` calls this."""
     progress = job.health.progress
     _update_healing_watchdogs(job, now)
     for member in members:
@@ -36,34 +37,39 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         # Normally, a member is evicted only if an up-to-date peer is waiting, because the job must continue
         # from that peer's state. To allow for heartbeat lag, a peer in the same quorum counts as up to date
         # even if it appears one step behind.
-        lowest = max(member.step - 1, min(member.step, 1))
+        lowest_step = max(member.step - 1, min(member.step, 1))
         peers = [
-            peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
+            peer
+            for peer in live
+            if peer.step >= (lowest_step if peer.answer is member.answer else member.step)
         ]
         waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
         waited_s = min(waited_s, member.watchdog.idle_s(now))
         limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.longest_job_idle_s)
-        if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
+        is_starting = progress.commits < member.health.commits_at_join + WARMUP_STEPS
+        if is_starting:
             limit_s = max(limit_s, member.health.warmup_timeout_s)
         # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. The only benefit
         # is then that the member can restart before its peers time out. So wait for at least half of the
         # member's progress timeout.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
-        first = member.slots[0]
+        rank_0 = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
-        if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
+        if rank_0.saved and is_awaited and member.watchdog.idle_s(now) >= rank_0.progress_timeout_s:
             # This member's state can be restored from its snapshots or checkpoints, so it is safe to evict
             # the member even if all waiting peers are out of date.
-            waited_s = first.progress_timeout_s
+            waited_s = rank_0.progress_timeout_s
             limit_s = 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
             # A member that warms up slowly could be evicted every time it rejoins. After an eviction during
             # warmup, double the timeout for the member's next warmup.
-            member.health.warmup_timeout_s *= 2 if is_starting else 1
+            if is_starting:
+                member.health.warmup_timeout_s *= 2
             text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
-            if len(busy := busy_ranks(member)) == 1:
+            busy = busy_ranks(member)
+            if len(busy) == 1:
                 member_list.end_rank(busy[0], Trigger.STALLED, cause, now)
             else:
                 member_list.end(member, Trigger.STALLED, cause, now)
@@ -80,5 +86,5 @@ def _update_healing_watchdogs(job: Job, now: float) -> None:
     lowest = min((slot.member.step for slot in slots), default=0)
     moving = set(healing_replicas(job, [slot.member for slot in slots], now))
     for slot in (slot for slot in slots if slot.member.has_auto_timeout):
-        waits = lowest < slot.member.step or moving - {slot.member.replica_id}
-        slot.member.watchdog.step(Signal.WAIT if waits else Signal.RESUME, now, slot.group_rank)
+        is_sending = lowest < slot.member.step or moving - {slot.member.replica_id}
+        slot.member.watchdog.step(Signal.WAIT if is_sending else Signal.RESUME, now, slot.group_rank)

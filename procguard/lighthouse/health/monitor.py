@@ -102,6 +102,8 @@ class _ProbeState:
 
 
 class HealthMonitor:
+    """Runs the health checks of all jobs, on behalf of ``Core`` and ``QuorumRequests``."""
+
     def __init__(
         self,
         options: HealthOptions,
@@ -128,7 +130,7 @@ class HealthMonitor:
         record = member.health
         report = participant.report
         if report is not None:
-            participant = Participant(*participant[:-1])
+            participant = Participant(*participant[:-1])  # ``report`` is the last field
         is_new = record.request is None or record.request.round != participant.round
         if is_new and record.must_heal and record.request is not None:
             record.must_heal = participant.step == record.request.step and not (report and report.has_healed)
@@ -191,11 +193,11 @@ class HealthMonitor:
         Members on older ProcGuard releases do not support directives. If all members are old, return None. If
         old and new members are mixed, return an empty directive, so that the new members still send metrics.
         """
-        reports = [
+        sends_reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
         ]
-        if not all(reports):
-            return Directive() if any(reports) else None
+        if not all(sends_reports):
+            return Directive() if any(sends_reports) else None
         batches = job.health.batches
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
@@ -217,14 +219,16 @@ class HealthMonitor:
         incumbents = set(job.last_quorum.members if job.last_quorum else ())
         for member in [job.members[participant.replica_id] for participant in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
-                member.health.commits_at_join = health.progress.commits_at_last_join = health.progress.commits
+                member.health.commits_at_join = health.progress.commits
+                health.progress.commits_at_last_join = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
                     # Healing replaces the state that caused the non-finite gradients, so reset their count.
                     slot.nonfinite_steps = 0
         health.quorum = quorum
         health.formed_at = now
-        health.is_reviewed = health.is_aborted = False
+        health.is_reviewed = False
+        health.is_aborted = False
         if has_failed and job in self._probing:
             self._probing[job].rounds = min(1, self._probing[job].rounds)
 
@@ -264,6 +268,7 @@ class HealthMonitor:
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
+        """Find stragglers and members with non-finite gradients, and mark those to quarantine next."""
         progress = job.health.progress
         times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
         known = {member.replica_id for member in members if member.health.straggler}
@@ -292,6 +297,7 @@ class HealthMonitor:
             member.health.eviction = blame if is_safe else None
 
     def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
+        """Abort a step that cannot complete, and probe the network if the members seem to be blocked."""
         health = job.health
         progress = job.health.progress
         if len(members) < 2 or health.quorum is None:
@@ -352,6 +358,7 @@ class HealthMonitor:
                 abort_if_link_broken(job, quorum_members(job), self._outbox)
 
     def _record_assessment(self, job: Job, assessment: Assessment, now: float) -> None:
+        """Update the job's history and stall record, and post an alert if its health has changed."""
         health = job.health
         progress = job.health.progress
         state = assessment.state
@@ -374,9 +381,9 @@ class HealthMonitor:
             health.stall_cost_s += stall_cost_s(job, job.incidents.cost(now))
             health.stall = None
         if state is not health.state and (state in _ALERTING or health.state in _ALERTING):
-            text = f"Job {job.job_id} is {state.name.lower()}" + (
-                f": {assessment.reason}" * bool(assessment.reason)
-            )
+            text = f"Job {job.job_id} is {state.name.lower()}"
+            if assessment.reason:
+                text += f": {assessment.reason}"
             level = logging.WARNING if state is HealthState.STALLED else logging.INFO
             states = {"state": state.name.lower(), "previous_state": health.state.name.lower()}
             self._outbox.alert("health_changed", text, job.job_id, "", progress.step, level, **states)
@@ -385,17 +392,15 @@ class HealthMonitor:
             health.state_since = now
 
     def _track_stall(self, job: Job, assessment: Assessment, now: float) -> None:
+        """Open or update the incident of a stall, and request a stack trace from the awaited replica."""
         health = job.health
-        name = "".join(assessment.waited_for[:1])
+        name = assessment.waited_for[0] if assessment.waited_for else ""
         if health.stall is None:
             gap_s = health.progress.gap_s(now)
             began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
-            if last := [
-                incident.ended_at
-                for incident in health.incidents
-                if incident.kind is HealthIncidentKind.STALL
-            ]:
-                began_at = max(began_at, last[-1] or now)
+            stalls = [incident for incident in health.incidents if incident.kind is HealthIncidentKind.STALL]
+            if stalls:
+                began_at = max(began_at, stalls[-1].ended_at or now)
             incident = health.add_incident(
                 HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at
             )

@@ -38,8 +38,9 @@ class History:
     def sample(self, commits: int, replicas: int, step_s: float, now: float) -> None:
         if self._start is None:
             self._start = now, commits
-        duration_s = now - self._start[0]
-        steps = commits - self._start[1]
+        started_at, commits_at_start = self._start
+        duration_s = now - started_at
+        steps = commits - commits_at_start
         if duration_s < self._width_s or (not steps and duration_s < 2 * step_s):
             return
         self._intervals.append(_Interval(now, duration_s, steps, replicas))
@@ -56,7 +57,12 @@ class History:
         self._start = None
 
     def view(self, now: float) -> tuple[ThroughputSample, ...]:
-        return tuple([ThroughputSample(now - interval.end, *interval[1:]) for interval in self._intervals])
+        return tuple(
+            [
+                ThroughputSample(now - interval.end, interval.duration_s, interval.steps, interval.replicas)
+                for interval in self._intervals
+            ]
+        )
 
 
 class Progress:
@@ -72,16 +78,23 @@ class Progress:
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:
-        self.step = self.commits = self.failed_steps = self.commits_at_last_join = 0
+        self.step = 0
+        self.commits = 0
+        self.failed_steps = 0
+        self.commits_at_last_join = 0
         self.committed_at: float | None = None
         self._fixed_timeout_s = stall_timeout_s
-        self._productive_s = self._available_s = 0.0
+        self._productive_s = 0.0
+        self._available_s = 0.0
         self.end_run()
 
     def end_run(self) -> None:
         """Reset the statistics of the current run, but keep the job's totals."""
         self.has_committed = False
-        self.failed_in_a_row = self.replicas = self.configured_size = self._seen_size = 0
+        self.failed_in_a_row = 0
+        self.replicas = 0
+        self.configured_size = 0
+        self._seen_size = 0
         self._gap_start: float | None = None
         self._is_disrupted = False
         self.pace = StepTimeEstimator()
@@ -130,7 +143,8 @@ class Progress:
         steps = step - self.step
         if steps <= 0 or self._gap_start is None:
             return
-        gap_s = productive_s = now - self._gap_start
+        gap_s = now - self._gap_start
+        productive_s = gap_s
         if self._is_disrupted or (
             gap_s > (self._fixed_timeout_s or STALL_FLOOR_S) and gap_s > self.stall_after_s
         ):
@@ -139,8 +153,10 @@ class Progress:
             self.pace.observe(gap_s, steps, is_warmup=self.commits < self.commits_at_last_join + WARMUP_STEPS)
         self._productive_s += productive_s * min(self.replicas, self.full_size)
         self._available_s += gap_s * self.full_size
-        self.step, self.commits = step, self.commits + steps
-        self._gap_start = self.committed_at = now
+        self.step = step
+        self.commits += steps
+        self._gap_start = now
+        self.committed_at = now
         self.longest_job_idle_s = 0.0
         self.has_committed = True
         self._is_disrupted = False

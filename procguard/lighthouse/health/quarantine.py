@@ -48,14 +48,17 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
     continue from either state, so a member keeps ``is_current`` while it trails its peers by only one step.
     """
     newest = max([_state_version(member) for member in members])
+    newest_step, _ = newest
     claimed = dict(job.last_quorum.members) if job.is_quorum_restored and job.last_quorum else {}
     for member in members:
         state = _state_version(member)
+        step, _ = state
         was_current = member.health.is_current or claimed.get(member.replica_id) == member.incarnation
-        member.health.is_current = state == newest or (was_current and state[0] == newest[0] - 1)
+        member.health.is_current = state == newest or (was_current and step == newest_step - 1)
 
 
 def _state_version(member: Member) -> tuple[int, int]:
+    """Return the member's step and the ID of the quorum that committed it. A newer state sorts higher."""
     request = member.health.request
     return (request.step, request.committed_in) if request else (0, 0)
 
@@ -114,6 +117,8 @@ def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, Step
 
 
 class Quarantines:
+    """Imposes, checks and lifts the quarantines of all jobs, on behalf of ``HealthMonitor``."""
+
     def __init__(self, options: HealthOptions, members: MemberList, probes: Probes, outbox: Outbox) -> None:
         self._options = options
         self._members = members
@@ -134,7 +139,8 @@ class Quarantines:
                 members = others
                 for other in cleared:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
-                    other.health.score = other.health.strikes = 0
+                    other.health.score = 0
+                    other.health.strikes = 0
             elif can_force_heal(member, blame, [m for m in others if m.replica_id not in blamed], now):
                 member.health.must_heal = True
                 member.health.forced_heal_at = now
@@ -161,6 +167,7 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
+        """Count a strike and schedule the next check. After too many strikes, make the quarantine final."""
         record = member.health
         quarantine = member.health.quarantine
         assert quarantine is not None
@@ -188,7 +195,8 @@ class Quarantines:
         record = member.health
         quarantine = member.health.quarantine
         assert quarantine is not None
-        quarantine.incident.ended_at = record.readmitted_at = now
+        quarantine.incident.ended_at = now
+        record.readmitted_at = now
         record.quarantine = None
         record.errors = 0
         if quarantine.blame.fault is not Fault.ERROR:
@@ -285,7 +293,8 @@ class Quarantines:
             is_recent = quarantine.incident.step == job.health.progress.step
             if quarantine.blame.fault is Fault.ERROR and is_recent and not quarantine.is_final:
                 self.release(job, member, "all replicas fail in the same step", now)
-                member.health.score = member.health.strikes = 0
+                member.health.score = 0
+                member.health.strikes = 0
 
 
 def sole_state_holder(job: Job, participants: Sequence[Participant]) -> Member | None:

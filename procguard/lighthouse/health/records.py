@@ -39,6 +39,8 @@ class HealthOptions(NamedTuple):
 
 @dataclass(eq=False)
 class HealthIncident:
+    """A stall, a quarantine or a bad batch, as listed in the job's status."""
+
     number: int
     kind: HealthIncidentKind
     replica_id: str
@@ -80,6 +82,14 @@ class Quarantine:
     """Whether the member has failed too many probes and must exit."""
 
 
+class MissedQuorum(NamedTuple):
+    """A step in which a peer timed out, after which the next quorum formed without a member."""
+
+    quorum_id: int
+    """The packed ID of the quorum in which the timeout occurred."""
+    peer_report: StepReport
+
+
 @dataclass(eq=False)
 class MemberHealth:
     """The health record of one member of a job. A restarted replica starts with a clean record."""
@@ -107,11 +117,7 @@ class MemberHealth:
     """How many errors the member may report beyond ``quarantine_after``. Grows after transient errors."""
     is_at_fault: bool = False
     """Whether the member's errors are blamed on the member itself rather than on bad training data."""
-    missed_quorum: tuple[int, StepReport] | None = None
-    """Set if a peer timed out in a step and the next quorum formed without this member.
-
-    Holds the ID of the quorum in which the timeout occurred, and the peer's step report.
-    """
+    missed_quorum: MissedQuorum | None = None
     wrong_results: list[int] = field(default_factory=list)
     """The job's commit count at each of the member's recent wrong results."""
     strikes: int = 0
@@ -144,6 +150,8 @@ class MemberHealth:
 
 @dataclass(eq=False)
 class Stall:
+    """An ongoing period in which the job commits no step."""
+
     incident: HealthIncident
     observed_s: float
     """The job's total running time when the stall began."""
@@ -166,6 +174,8 @@ class Dropout(NamedTuple):
 
 @dataclass(eq=False)
 class JobHealth:
+    """The health record of one job."""
+
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.attribution import Blame, Fault, blame_late, format_replicas
 from procguard.lighthouse.health.quarantine import Quarantines, assign_blame
-from procguard.lighthouse.health.records import HealthOptions, MemberHealth
+from procguard.lighthouse.health.records import HealthOptions, MemberHealth, MissedQuorum
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
@@ -124,7 +124,8 @@ class Review:
                 result for result in record.wrong_results if commits - result < FORGET_WRONG_RESULT_COMMITS
             ]
             record.wrong_results = [*recent, commits]
-            if (count := len(record.wrong_results)) >= self._limit:
+            count = len(record.wrong_results)
+            if count >= self._limit:
                 over_limit[name] = Blame(Fault.WRONG_RESULTS, f"it computed wrong gradients {count} times")
         return over_limit
 
@@ -134,11 +135,15 @@ class Review:
         for member in members:
             record = member.health
             missed, record.missed_quorum = record.missed_quorum, None
-            if missed is None or record.report is None or record.report.quorum != missed[0]:
+            if missed is None or record.report is None or record.report.quorum != missed.quorum_id:
                 continue
-            blame = blame_late({"": missed[1], member.replica_id: record.report}).get(member.replica_id)
-            record.score += blame is not None
-            if blame is not None and record.score >= self._limit:
+            blame = blame_late({"": missed.peer_report, member.replica_id: record.report}).get(
+                member.replica_id
+            )
+            if blame is None:
+                continue
+            record.score += 1
+            if record.score >= self._limit:
                 over_limit[member.replica_id] = blame
         return over_limit
 
@@ -160,7 +165,7 @@ class Review:
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
-                    member.health.missed_quorum = last.quorum_id.packed, waiter
+                    member.health.missed_quorum = MissedQuorum(last.quorum_id.packed, waiter)
         # If one member healed and another failed to, their common source may have been too busy to serve
         # both. Do not blame the member that failed.
         if _any_member_has_healed(job, survivors):
@@ -209,8 +214,9 @@ class Review:
         health = job.health
         worst = max(reports.values(), key=lambda report: report.failure, default=None)
         is_shared = bool(reports) and all(report.failure is Failure.LOCAL for report in reports.values())
-        if bad := [bad.text for bad in health.batches.bad.values() if bad.is_certain]:
-            health.failure = bad[0]
+        bad_batches = [batch for batch in health.batches.bad.values() if batch.is_certain]
+        if bad_batches:
+            health.failure = bad_batches[0].text
         elif blamed:
             health.failure = f"{format_replicas(sorted(blamed))}: {blamed[min(blamed)].reason}"
         elif worst is not None:

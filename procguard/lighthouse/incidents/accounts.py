@@ -1,6 +1,17 @@
-"""Keeps each job's latest account, and lets exactly one launcher post each alert.
+"""Keeps each job's latest account at the lighthouse, and lets exactly one launcher post each alert.
 
-The launchers do the accounting. All state here can be rebuilt from their next reports.
+A *launcher* is the ``procguard-run`` process of one node, identified by a *token*. The launchers compute the
+job's *account*, a summary of its progress and failures, and its *alerts*, which are posts to a webhook. Each
+launcher repeats an ``AccountReport``, which ``Core`` passes to ``Accounts.report``.
+
+The launcher with the most complete record (the highest *standing*) is the job's *reporter*. Only its account
+is kept, and only it is *granted* the right to post an alert. A *deputy* posts the job's end if the reporter
+is lost together with the lighthouse.
+
+The lighthouse also raises its own alert for a failure, but knows less about the cause. It therefore
+*withholds* that alert, and posts it only if all launchers go silent.
+
+All state here can be rebuilt from the launchers' next reports.
 """
 
 from __future__ import annotations
@@ -45,18 +56,22 @@ class _JobAccount:
     account_at: float = 0.0
     heard_at: float = 0.0
     launchers: OrderedDict[str, _Launcher] = field(default_factory=OrderedDict)
-    """By token, the longest silent first."""
+    """The launchers by token, the longest silent first."""
     reporter: str = ""
     deputy: str = ""
     posters: dict[str, str] = field(default_factory=dict)
     """The launcher that was granted each alert."""
     delivered: dict[str, None] = field(default_factory=dict)
+    """The keys of the alerts that have been posted, as an ordered set."""
     withheld: list[tuple[float, Log]] = field(default_factory=list)
+    """The lighthouse's own alerts, each with the value of ``heard_at`` when it was withheld."""
 
-    def hear(self, token: str, report: AccountReport, now: float) -> _Launcher:
+    def record_report(self, token: str, report: AccountReport, now: float) -> _Launcher:
+        """Record a launcher's report, and choose the reporter and the deputy."""
         launcher = self.launchers.setdefault(token, _Launcher())
         self.launchers.move_to_end(token)
-        self.heard_at = launcher.heard_at = now
+        self.heard_at = now
+        launcher.heard_at = now
         launcher.standing = report.standing
         launcher.is_leaving = report.is_leaving
         reporter = self.launchers.get(self.reporter)
@@ -72,6 +87,8 @@ class _JobAccount:
 
 
 class Accounts:
+    """The accounts and alerts of all jobs."""
+
     def __init__(
         self, options: LighthouseOptions, jobs: dict[str, Job], runs: Mapping[str, Run], outbox: Outbox
     ) -> None:
@@ -82,8 +99,9 @@ class Accounts:
         self._accounts: dict[str, _JobAccount] = {}
 
     def report(self, job_id: str, token: str, report: AccountReport, now: float) -> AccountReceipt:
+        """Handle a launcher's report, and return its role and the alerts that it is to post."""
         job = self._accounts.setdefault(job_id, _JobAccount())
-        launcher = job.hear(token, report, now)
+        launcher = job.record_report(token, report, now)
         granted = []
         if token == job.reporter:
             if report.account and not launcher.ended_by and (launcher.standing or job.account is None):
@@ -94,7 +112,7 @@ class Accounts:
         receipt = AccountReceipt(
             report.serial,
             is_reporter=token == job.reporter,
-            is_deputy=token == job.deputy != job.reporter,
+            is_deputy=token == job.deputy and token != job.reporter,
             granted=tuple(granted),
             delivered=(*delivered, END) if launcher.ended_by else tuple(delivered),
             are_all_leaving=launcher.is_leaving
@@ -134,7 +152,7 @@ class Accounts:
         return True
 
     def expire(self, now: float) -> None:
-        """Call this periodically."""
+        """Forget silent launchers, and post the withheld alerts if none is left. Call this periodically."""
         for job_id, job in list(self._accounts.items()):
             while job.launchers and now - next(iter(job.launchers.values())).heard_at > WRITER_SILENT_S:
                 job.launchers.popitem(last=False)
@@ -160,19 +178,20 @@ class Accounts:
                 return False
             job.posters[alert.key] = token
             if alert.event == "replica_failed" and job.withheld and not poster:
-                _, own = job.withheld.pop(0)
-                alert = alert._replace(replica_id=alert.replica_id or own.replica_id)
-        is_shared = bool(report.webhook) and report.webhook == self._options.webhook
-        is_covered = self._has_own_alert(alert, report)
+                _, withheld_alert = job.withheld.pop(0)
+                alert = alert._replace(replica_id=alert.replica_id or withheld_alert.replica_id)
+        has_same_webhook = bool(report.webhook) and report.webhook == self._options.webhook
+        has_own_alert = self._has_own_alert(alert, report)
         # An embedded lighthouse exits with its job, and its log is not shown, so its launcher posts instead.
-        is_granted = not is_shared or bool(self._options.owner and not is_covered)
-        if not (poster or is_covered or (is_shared and is_granted)):
+        is_granted = not has_same_webhook or bool(self._options.owner and not has_own_alert)
+        if not (poster or has_own_alert or (has_same_webhook and is_granted)):
             self._outbox.effects.append(Log(logging.DEBUG, alert.text, alert.job_id, event=alert._asdict()))
         if not is_granted and alert.key != END:
             job.delivered[alert.key] = None
         return is_granted
 
     def _has_own_alert(self, alert: Alert, report: AccountReport) -> bool:
+        """Return whether the lighthouse raises an alert of its own for the same event."""
         if report.account and report.account.has_replicas:
             return alert.event == "job_stalled"  # as health_changed
         # The workers of a rendezvous can join the job of the same name as a replica.

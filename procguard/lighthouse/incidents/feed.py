@@ -1,6 +1,11 @@
-"""Keeps the recent events of a launch for its launchers, which do the accounting and the storage.
+"""Keeps the *feed*: the recent events of one launch of a job, such as joins, quorums and failures.
 
-Only the commits before and after another event are kept, so a healthy job adds nothing.
+Each node's launcher polls the lighthouse for the feed, page by page, and builds the job's report from it. One
+launcher, the *writer*, stores that report. Launchers also contribute events, called *notes*, such as the
+diagnosis of a failure.
+
+Of the committed steps, only those just before and after another event are kept, so a healthy job adds
+nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +37,8 @@ class Feed:
 
     def __init__(self, now: float) -> None:
         self.members: dict[str, Incarnation] = {}
-        self.has_lost_member = self.has_quorum = False
+        self.has_lost_member = False
+        self.has_quorum = False
         self.diverged: set[str] = set()
         self.stopping: set[tuple[str, Incarnation]] = set()
         self.finished_step: int | None = None
@@ -40,39 +46,48 @@ class Feed:
         self.paused_s = 0.0
         self._events: deque[tuple[float, FeedEvent]] = deque(maxlen=EVENTS_MAX)
         self._count = 0
-        self._commit: tuple[float, FeedEvent] | None = None
-        self._keeps_commit = True
-        self._began_at = self._active_at = self._writer_at = now
+        """The number of events ever added, including those that ``_events`` has dropped."""
+        self._latest_commit: tuple[float, FeedEvent] | None = None
+        """The time and event of a commit that enters ``_events`` only if another kind of event follows."""
+        self._keeps_next_commit = True
+        self._began_at = now
+        self._active_at = now
+        self._writer_at = now
         self._writer = ""
         self._server: tuple[str, str] | None = None
-        self._noted: deque[str] = deque(maxlen=PAGE_MAX)
+        """The ID and host of the launcher that runs this lighthouse."""
+        self._note_keys: deque[str] = deque(maxlen=PAGE_MAX)
 
     def add(self, event: FeedEvent, now: float) -> None:
+        """Append an event, preceded by the latest commit."""
         event = event._replace(text=abridge(event.text, CAUSE_MAX), detail=event.detail[:CAUSE_MAX])
         self.has_quorum |= event.kind is EventKind.QUORUM
-        for entry in filter(None, [self._commit, (now, event)]):
+        for entry in filter(None, [self._latest_commit, (now, event)]):
             self._events.append(entry)
             self._count += 1
-        self._commit = None
-        self._keeps_commit = event.kind is not EventKind.COMMIT
+        self._latest_commit = None
+        self._keeps_next_commit = event.kind is not EventKind.COMMIT
         self._active_at = now
 
     def commit(self, step: int, replicas: int, now: float) -> None:
         event = FeedEvent(EventKind.COMMIT, step, seconds=self.paused_s, replicas=replicas)
-        if self._keeps_commit:
+        if self._keeps_next_commit:
             self.add(event, now)
         else:
-            self._commit = (now, event)
+            self._latest_commit = (now, event)
             self._active_at = now
 
     def add_notes(self, request: FeedRequest, now: float) -> None:
+        """Add the request's new notes. A launcher repeats each note until it is acknowledged."""
         for key, note in request.notes:
-            if key not in self._noted and note.kind in NOTE_KINDS:
-                self._noted.append(key)
+            if key not in self._note_keys and note.kind in NOTE_KINDS:
+                self._note_keys.append(key)
                 self.add(note._replace(hosts=note.hosts[:1]), now)
 
     def answer(self, request: FeedRequest, epoch: int, now: float) -> FeedAnswer:
+        """Apply a launcher's request, and return the next page of events with their ages."""
         name = f"{epoch}-{self._began_at:.3f}"
+        # A feed that has been idle since before the launcher started belongs to an earlier launch.
         if request.feed != name and now - self._active_at > request.uptime_s:
             return FeedAnswer(uptime_s=request.uptime_s)
         self.add_notes(request, now)
@@ -83,15 +98,22 @@ class Feed:
             self._writer = request.token
             self._writer_at = now
         dropped = self._count - len(self._events)
-        first = min(max(dropped, request.position if request.feed == name else 0), self._count)
-        page = [*islice(reversed(self._events), self._count - first)][::-1][:PAGE_MAX]
+        position = request.position if request.feed == name else 0
+        first = min(max(dropped, position), self._count)
+        unread = list(islice(reversed(self._events), self._count - first))
+        unread.reverse()
+        page = unread[:PAGE_MAX]
         has_more = first + len(page) < self._count
+        latest_commit = None
+        if self._latest_commit and not has_more:
+            committed_at, commit = self._latest_commit
+            latest_commit = (now - committed_at, commit)
         return FeedAnswer(
             name,
             first,
             tuple([(now - at, event) for at, event in page]),
             has_more,
-            (now - self._commit[0], self._commit[1]) if self._commit and not has_more else None,
+            latest_commit,
             self._writer,
             tuple([key for key, _ in request.notes]),
             request.uptime_s,

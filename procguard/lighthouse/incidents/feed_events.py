@@ -1,4 +1,12 @@
-"""Describes changes to a job as events of its feed."""
+"""Describes changes to a job as events of its feed.
+
+The *feed* is the list of events from which the job's launchers build its report. The lighthouse calls an
+``add_*`` function when a quorum forms, a replica (*member*) fails or leaves, states diverge, or the job
+stalls.
+
+A replica has *diverged* if its state checksum differs from its peers', and is *outvoted* if it differs from a
+strict majority. It *heals* by loading the state of a peer, its *source*.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +23,16 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
 
 
 def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
+    """Add a new quorum, preceded by the replicas that it leaves out and those that join it.
+
+    Nothing is added if the members are unchanged, unless the last step ``has_failed``.
+    """
     feed = job.feed(now)
     members = {participant.replica_id: participant.incarnation for participant in quorum.participants}
     if members == feed.members and not (has_failed or feed.has_lost_member):
         return
     for name in sorted(feed.members.keys() - members.keys()):
-        member = job.members[name]
-        quarantine = member.health.quarantine
-        if member.stop_sent_step is not None and not quarantine:  # it saves its state before it leaves
-            feed.stopping.add((name, member.incarnation))
-            cause = Cause(CauseKind.LEFT, text=member.stop_reason)
-            feed.add(_event(EventKind.DEPARTURE, job, member, str(cause)), now)
-            continue
-        why = f"quarantined: {quarantine.blame.reason}" if quarantine else "did not join the quorum in time"
-        idle_s = 0.0 if quarantine else member.watchdog.idle_s(now)
-        kind = EventKind.FAILURE if quarantine else EventKind.EXCLUSION
-        feed.add(_event(kind, job, member, why, idle_s), now)
-        job.health.record_dropout(name, why, now)
+        _add_left_out(job, name, now)
     if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
         # An exit report can name a later step than the last heartbeat did.
         feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
@@ -52,8 +53,30 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     feed.has_lost_member = False
 
 
+def _add_left_out(job: Job, name: str, now: float) -> None:
+    """Add why a live replica is missing from a new quorum: it is stopping, quarantined or late."""
+    feed = job.feed(now)
+    member = job.members[name]
+    quarantine = member.health.quarantine
+    if quarantine:
+        why = f"quarantined: {quarantine.blame.reason}"
+        feed.add(_event(EventKind.FAILURE, job, member, why), now)
+        job.health.record_dropout(name, why, now)
+    elif member.stop_sent_step is not None:  # it saves its state before it leaves
+        feed.stopping.add((name, member.incarnation))
+        cause = Cause(CauseKind.LEFT, text=member.stop_reason)
+        feed.add(_event(EventKind.DEPARTURE, job, member, str(cause)), now)
+    else:
+        why = "did not join the quorum in time"
+        feed.add(_event(EventKind.EXCLUSION, job, member, why, member.watchdog.idle_s(now)), now)
+        job.health.record_dropout(name, why, now)
+
+
 def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: float) -> None:
-    """``slot`` is the rank that failed or left, if the cause is a single rank."""
+    """Add that a member has failed, departed early or finished.
+
+    ``slot`` is the rank that failed or left, if the cause is a single rank.
+    """
     feed = job.feed(now)
     cause = notice.cause
     if notice.has_finished:
@@ -69,8 +92,9 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     else:
         is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
         kind = EventKind.FINISH if notice.has_finished or is_silent_exit else EventKind.DEPARTURE
-    if (stopped := (member.replica_id, member.incarnation)) in feed.stopping:
-        feed.stopping.remove(stopped)
+    membership = (member.replica_id, member.incarnation)
+    if membership in feed.stopping:
+        feed.stopping.remove(membership)
         if kind is EventKind.DEPARTURE:
             return
     undetected_s = 0.0
@@ -98,7 +122,10 @@ def _event_cause(cause: Cause, member: Member, slot: Slot | None) -> EventCause:
 
 
 def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float) -> None:
-    """Add each replica once, although every later check finds the same difference."""
+    """Add each diverged replica once, although every later check finds the same difference.
+
+    Without a majority, the event names no replica.
+    """
     feed = job.feed(now)
     feed.diverged.difference_update(divergence.healing)
     if is_verification(quorum.participants):  # only the trainer knows whether that is harmless
@@ -144,8 +171,12 @@ def _event(kind: EventKind, job: Job, member: Member | None, text: str, seconds:
 def _own_frame(stack: str) -> str:
     """Return the innermost frame of a formatted stack, preferably one outside the libraries."""
     frames = _FRAME.findall(stack)
-    own = [frame for frame in frames if "/lib/python" not in frame[0]]
-    return "".join(f"{path.rpartition('/')[2]}:{line} in {name}" for path, line, name in (own or frames)[-1:])
+    if not frames:
+        return ""
+    own = [(path, line, name) for path, line, name in frames if "/lib/python" not in path]
+    path, line, name = (own or frames)[-1]
+    _, _, file_name = path.rpartition("/")
+    return f"{file_name}:{line} in {name}"
 
 
 def _up_to_date(quorum: Quorum) -> list[str]:
@@ -164,6 +195,6 @@ def _heal_sources(quorum: Quorum) -> dict[str, str]:
     sources = [name for name in holders if name not in outvoted] or [*holders]
     behind = [participant for participant in quorum.participants if participant.replica_id not in holders]
     return {
-        healer.replica_id: sources[(nth + healer.commit_failures) % len(sources)]
-        for nth, healer in enumerate(behind)
+        healer.replica_id: sources[(index + healer.commit_failures) % len(sources)]
+        for index, healer in enumerate(behind)
     }

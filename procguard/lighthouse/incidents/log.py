@@ -101,7 +101,9 @@ class IncidentLog:
         self._open: list[Incident] = []
         self._unhealed: dict[str, list[Incident]] = {}
         """Maps each replica ID to the incidents from which that replica has not recovered yet."""
-        self._failures = self._departures = self._steps_lost = 0
+        self._failures = 0
+        self._departures = 0
+        self._steps_lost = 0
         self._seconds_lost = 0.0
 
         self._quorum: Quorum | None = None
@@ -110,7 +112,8 @@ class IncidentLog:
         self._cached_quorum_members: frozenset[tuple[str, Incarnation]] = frozenset()
         self._quorum_start_step = 0
         self._committed_step = 0
-        self._executed_steps = self._executed_at_quorum = 0
+        self._executed_at_quorum = 0
+        self._executed_steps = 0
         """Steps executed so far. Unlike ``_committed_step``, this count does not decrease on a rollback."""
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
@@ -163,7 +166,9 @@ class IncidentLog:
             self._empty_since = now
         if gracefully and self._run_started_at is not None:
             self._earlier_runs_s = self._observed(now)
-            self._run_started_at = self._quorum = self._requested_at = None
+            self._run_started_at = None
+            self._quorum = None
+            self._requested_at = None
             self._committed_step = 0
             self._open.clear()
             self._unhealed.clear()
@@ -198,12 +203,10 @@ class IncidentLog:
             if incident.quorum_at is None:
                 incident.quorum_at = now
                 incident.executed_at_quorum = self._executed_steps
-        self._quorum, self._quorum_start_step, self._committed_step, self._executed_at_quorum = (
-            quorum,
-            step,
-            step,
-            self._executed_steps,
-        )
+        self._quorum = quorum
+        self._quorum_start_step = step
+        self._committed_step = step
+        self._executed_at_quorum = self._executed_steps
         self._progress_at = now
         self._requested_at = None
         self._discarded_step = None
@@ -243,7 +246,8 @@ class IncidentLog:
         charged = [incident for incident in self._open if incident.was_in_quorum]
         if not charged:
             return
-        steps = max(int(self._discarded_step is not None), self._committed_step - step)
+        discarded_steps = 0 if self._discarded_step is None else 1
+        steps = max(discarded_steps, self._committed_step - step)
         if step < self._committed_step:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
         # The step was discarded, and no member of the new quorum has committed it.

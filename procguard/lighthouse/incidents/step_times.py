@@ -29,7 +29,8 @@ class StepTimes:
         self._steps.append(step)
         self._seconds.append(seconds)
         if len(self._steps) > SAMPLES_MAX:
-            self._steps, self._seconds = self._steps[::2], self._seconds[::2]
+            self._steps = self._steps[::2]
+            self._seconds = self._seconds[::2]
             self._stride *= 2
 
     def seconds_at(self, step: int) -> float:

@@ -1,4 +1,8 @@
-"""The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O."""
+"""The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O.
+
+``launches`` and ``launchers`` update it. A *launcher* is the process that starts and restarts the replica
+groups of one node. The *main process* is the trainer that saves the model after training.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +101,10 @@ class Launch(Generic[M]):
         self.has_trained = False
         self.early_feed: Feed | None = None
         self.previous_phase: JobRecord | None = None
-        self.inherited_step = self.previous_step = 0
-        self.waiting_since = self.ended_at = inf
+        self.inherited_step = 0
+        self.previous_step = 0
+        self.waiting_since = inf
+        self.ended_at = inf
         self.restored_at: float | None = None
         if previous is not None:
             last = previous.current_record()
@@ -127,6 +133,7 @@ class Launch(Generic[M]):
         return self.holders.get(member.replica_id) is member and not member.has_exited
 
     def take_feed(self, now: float) -> Feed:
+        """Return a feed of events for this launch: ``early_feed``, which is then cleared, or a new one."""
         feed = self.early_feed or Feed(now)
         self.early_feed = None
         return feed
@@ -148,7 +155,7 @@ class Launch(Generic[M]):
         step and is requesting a quorum, because the request proves that the peer is not hung.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and peer.is_healthy]
-        return max([peer.step + peer.is_requesting for peer in peers], default=0)
+        return max([peer.step + 1 if peer.is_requesting else peer.step for peer in peers], default=0)
 
     def may_lose_state_without(self, member: M) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.

@@ -42,29 +42,14 @@ class Launchers:
         record = launch.current_record()
         record.replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
-            record.restore(report.last_outcome_view, has_trained=launch.has_trained)
-            launch.restored_at = now if launch.restored_at is None else launch.restored_at
-            step = report.last_outcome_view.step
-            if report.last_outcome_view.is_final and step <= launch.inherited_step + 1:
-                step = 0  # the others only had their last step left
-            is_returning = report.epoch < self._first_epoch or report.node_rank not in launch.nodes
-            if launch.has_trained and is_returning and step > launch.inherited_step:
-                record.lost_steps += step - launch.inherited_step
-                record.last_rollback = (
-                    f"went back from step {step} to step {launch.inherited_step}: node {report.node_rank} "
-                    "was cut off when the lighthouse moved or restarted"
-                )
-                launch.inherited_step = step
+            self._restore(launch, report, report.last_outcome_view, now)
         for group in report.groups:
             # A script with several training phases leaves the job after each phase, so a reported departure
             # may date from an earlier phase. Ignore the departure until the group's process has exited.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group, report.node_rank)
-            if (
-                group.exit_code is not None
-                and (member := launch.members.get(group.group))
-                and not member.live
-            ):
+            member = launch.members.get(group.group)
+            if group.exit_code is not None and member and not member.live:
                 member.has_exited = True
         running = [group.group for group in report.groups if group.exit_code is None]
         launch.nodes[report.node_rank] = Node(now, tuple(running))
@@ -84,6 +69,24 @@ class Launchers:
             launch.notified_groups.update([(report.node_rank, group.group) for group in report.groups])
         status = LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
         self._outbox.send(peer, status._replace(remarks=remarks(launch, report.replicas)))
+
+    def _restore(self, launch: Launch[Member], report: LaunchReport, known: OutcomeView, now: float) -> None:
+        """Merge ``known``, a launcher's copy of an earlier lighthouse's record, and count any lost steps."""
+        record = launch.record
+        record.restore(known, has_trained=launch.has_trained)
+        if launch.restored_at is None:
+            launch.restored_at = now
+        step = known.step
+        if known.is_final and step <= launch.inherited_step + 1:
+            step = 0  # the others only had their last step left
+        is_returning = report.epoch < self._first_epoch or report.node_rank not in launch.nodes
+        if launch.has_trained and is_returning and step > launch.inherited_step:
+            record.lost_steps += step - launch.inherited_step
+            record.last_rollback = (
+                f"went back from step {step} to step {launch.inherited_step}: node {report.node_rank} "
+                "was cut off when the lighthouse moved or restarted"
+            )
+            launch.inherited_step = step
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch[Member] | None:
         """Return the launch that a launcher belongs to, or None if that cannot be decided yet.
@@ -160,6 +163,7 @@ def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
 
 
 def _has_left(record: JobRecord, group: GroupReport) -> bool:
+    """Return whether the group's current processes have left the job gracefully."""
     departure = record.departures.get(group.group)
     if departure is None or departure.reason not in GRACEFUL or departure.has_returned:
         return False

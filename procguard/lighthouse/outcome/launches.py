@@ -15,6 +15,10 @@ the job again. The lighthouse decides by the replica's history:
 - If the replica finished the last launch or was not part of it, a new launch begins.
 - If the replica was part of the last launch but did not finish, the lighthouse waits for more replicas, whose
   arrival would indicate a new launch. If none arrive, it rejects the replica.
+
+A launch's *holders* are the members of its last quorum, which hold the training state. A quorum that starts
+at an earlier step than they have reached is a *rollback*. ``admit_quorum`` delays it while a holder may
+return.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ from procguard.wire.messages import (
     Participant,
     Provenance,
     Reason,
+    StopScope,
     clipped,
 )
 from procguard.wire.outcome_messages import Departure, JobOutcome
@@ -166,10 +171,12 @@ class Launches:
         if member.has_exited:
             launch.record.record_role(Departure(member.group, reason, member.step, attempt, is_main=is_main))
             return
-        if (started := launch.started_ranks.get(member.group)) and started[0] == attempt:
-            started[1].update(member.slots)
+        if member.group in launch.started_ranks:
+            started_attempt, departed_ranks = launch.started_ranks[member.group]
+            if started_attempt == attempt:
+                departed_ranks.update(member.slots)
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
-        reason = reason or _DEFAULT_LEAVE_REASONS[0 if missed_drain else member.stop_scope]
+        reason = reason or _DEFAULT_LEAVE_REASONS[StopScope.NONE if missed_drain else member.stop_scope]
         was_holder = launch.is_holder(member)
         member.has_exited = True
         record = launch.current_record()
@@ -276,6 +283,7 @@ class Launches:
     def _start(
         self, job: Job, launch: Launch[Member], members: Sequence[Member], step: int, lost: int
     ) -> QuorumStart:
+        """Record that ``members`` form a quorum at ``step``, and must repeat ``lost`` committed steps."""
         record = launch.record
         start = QuorumStart()
         record.resumed(step, lost, _why_lost(launch, members, step) if lost else "")
@@ -322,6 +330,7 @@ def _is_late_rank(launch: Launch[Member], member: Member, rank: int) -> bool:
 
 
 def _begins_next_launch(launch: Launch[Member], group: str, origin: Provenance) -> bool:
+    """Return whether the arrival of a new process of ``group`` begins another launch."""
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
@@ -385,6 +394,7 @@ def _are_late(job: Job, launch: Launch[Member], participants: Sequence[Participa
 
 
 def _obey_rejection(members: Sequence[Member]) -> bool:
+    """Return whether any member's release is recent enough to understand that it must not train."""
     return any(member.provenance or member.health.report for member in members)
 
 

@@ -60,7 +60,7 @@ class JobRecord:
         completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
             return
-        if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
+        if last and not last.has_returned and last.exit_code == DONE and departure.exit_code != DONE:
             return  # a stale report must not override a successful exit
         if (
             last
@@ -234,6 +234,7 @@ class JobRecord:
         )
 
     def _is_decisive(self, departure: Departure) -> bool:
+        """Return whether a departure affects the outcome: it was graceful, and no later step committed."""
         return departure.reason in GRACEFUL and departure.step >= self.step
 
     @property

@@ -1,4 +1,8 @@
-"""Describes for the launchers' consoles what others have done to their job. Does no I/O."""
+"""Describes for the launchers' consoles what others have done to their job. Does no I/O.
+
+A *launcher* is the ``procguard-run`` process of one node. The lighthouse adds these *remarks* to its replies,
+and each launcher prints them once.
+"""
 
 from __future__ import annotations
 

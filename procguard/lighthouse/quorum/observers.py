@@ -40,10 +40,17 @@ class _Request(NamedTuple):
     expires_at: float
 
 
+class _Answer(NamedTuple):
+    request_number: int
+    quorum: Quorum
+
+
 @dataclass
 class _Record:
+    """The observers of one job."""
+
     waiting: dict[Member, _Request] = field(default_factory=dict)
-    answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
+    answers: dict[Member, _Answer] = field(default_factory=dict)
     """Each member's last request number and the reply to it, in case the reply must be resent."""
 
 
@@ -75,7 +82,7 @@ class Observers:
         record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
         if record is None:
             return False
-        if member in record.answers and participant.round <= record.answers[member][0]:
+        if member in record.answers and participant.round <= record.answers[member].request_number:
             self.resend_reply(member, peer, participant.round)
             return True
         record.answers.pop(member, None)
@@ -95,8 +102,8 @@ class Observers:
     def resend_reply(self, member: Member, peer: bytes, round: int) -> None:
         """Resend the reply to the member's request number ``round``, if that reply was a transfer quorum."""
         record = self._records.get(self._members.jobs[member.job_id])
-        if record is not None and member in record.answers and record.answers[member][0] == round:
-            self._outbox.send(peer, QuorumFormed(self._ids.epoch, record.answers[member][1]))
+        if record is not None and member in record.answers and record.answers[member].request_number == round:
+            self._outbox.send(peer, QuorumFormed(self._ids.epoch, record.answers[member].quorum))
 
     def are_waiting(self, job: Job) -> bool:
         """Return whether an observer is waiting for the job to reach a step boundary."""
@@ -161,12 +168,13 @@ class Observers:
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))
         quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
-        record.answers |= {member: (request.round, quorum) for member, request in requesting.items()}
+        record.answers |= {member: _Answer(request.round, quorum) for member, request in requesting.items()}
         peers = tuple([member.request_peer for member in requesting])
         self._outbox.effects.append(SendMessage(peers, QuorumFormed(self._ids.epoch, quorum)))
 
 
 def _sources_for(job: Job, observer: Member, request: _Request) -> list[Member]:
+    """Return the healthy replicas that are ahead of ``observer`` and can send it their state."""
     if job.last_quorum is None:
         return []
     return [

@@ -107,9 +107,11 @@ class QuorumRequests:
         if not is_outdated:  # do not reply on a stale request's connection, which may have closed
             member.request_peer = peer
         if participant.round == member.answered_round and member.answer is not None:
-            to = peer, self._ids.epoch
-            if to != member.answered_to or now >= member.answered_at + _estimate_send_time_s(member.answer):
-                member.answered_to = to
+            destination = peer, self._ids.epoch
+            if destination != member.answered_to or now >= member.answered_at + _estimate_send_time_s(
+                member.answer
+            ):
+                member.answered_to = destination
                 member.answered_at = now
                 self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))
             return
@@ -226,9 +228,10 @@ class QuorumRequests:
             is_quorum_in_use=standing is not None and standing.may_be_training(now),
         )
         live = [member for member in self._health.eligible(job, now) if not member.is_rejoining]
-        outcome = decide_fast_path(
-            [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
-        ) or decide(self._statuses(job, live, now), job.last_quorum, conditions)
+        requests = [member.request if member.state is MemberState.ALIVE else None for member in live]
+        outcome: Formed | Waiting | None = decide_fast_path(requests, conditions)
+        if outcome is None:
+            outcome = decide(self._statuses(job, live, now), job.last_quorum, conditions)
         job.join_timeout_expired = False
         if sources := self._observers.start_transfers(job, now, can_form_quorum=isinstance(outcome, Formed)):
             for member in sources:
@@ -237,7 +240,13 @@ class QuorumRequests:
             self._set_waiting(job, None, now)
         elif not isinstance(outcome, Formed):
             self._wait_or_reject(job, outcome, live, now)
-        elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
+        else:
+            self._form_if_admitted(job, outcome, conditions, now)
+
+    def _form_if_admitted(self, job: Job, outcome: Formed, conditions: Conditions, now: float) -> None:
+        """Form the quorum that the rules allow, unless the health checks or the job's launch delay it."""
+        admitted = self._health.admit(job, outcome.participants, now)
+        if isinstance(admitted, list):
             start = self._members.launches.admit_quorum(job, admitted, now)
             if isinstance(start, Waiting):
                 self._set_waiting(job, start, now)
@@ -287,17 +296,19 @@ class QuorumRequests:
 
     def notify_waiting(self, job: Job, now: float) -> None:
         """Tell waiting members why no quorum has formed yet, and deliver any pending stop requests."""
-        requesting = [m for m in job.live() if m.request]
+        requesting = [member for member in job.live() if member.request]
         if not requesting:
             return
         self.decide(job, now)
         if job.waiting:
-            peers = tuple([m.request_peer for m in requesting])
+            peers = tuple([member.request_peer for member in requesting])
             self._outbox.effects.append(SendMessage(peers, job.waiting.message()))
-        for m in requesting:
-            if m.request and m.unsent_stop:
-                drain = Drain(job.job_id, m.replica_id, m.incarnation, m.unsent_stop, m.stop_reason)
-                self._outbox.send(m.request_peer, drain)
+        for member in requesting:
+            if member.request and member.unsent_stop:
+                drain = Drain(
+                    job.job_id, member.replica_id, member.incarnation, member.unsent_stop, member.stop_reason
+                )
+                self._outbox.send(member.request_peer, drain)
 
     def invalidate_restored_quorum(self, job: Job) -> None:
         """Break a possible deadlock by invalidating the quorum that predates a lighthouse restart.
@@ -356,8 +367,10 @@ class QuorumRequests:
         else:
             quorum_id = last.quorum_id
         lease_s = self._settings.standing_lease_s if _is_reusable(participants) and not start.is_late else 0.0
-        job.standing_quorum_count += lease_s > 0
-        formation = job.standing_quorum_count if lease_s > 0 else 0
+        formation = 0
+        if lease_s > 0:
+            job.standing_quorum_count += 1
+            formation = job.standing_quorum_count
         directive = self._health.directive(job, participants)
         if start.reached_step or start.is_late:
             directive = Directive(lost_step=start.reached_step, is_late=start.is_late, loss=start.description)
@@ -422,6 +435,7 @@ def _estimate_send_time_s(quorum: Quorum) -> float:
 
 
 def _is_reusable(participants: Sequence[Participant]) -> bool:
+    """Return whether a quorum can be a standing one, in which no member heals or stops."""
     step = participants[0].step
     committed_in = participants[0].committed_in
     for participant in participants:

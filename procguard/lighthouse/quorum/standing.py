@@ -14,6 +14,7 @@ step to request a new quorum. That step is far enough ahead for every member to 
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
 
@@ -51,6 +52,11 @@ replacement starts only after the old process has exited.
 """
 
 
+class _StepSample(NamedTuple):
+    first_seen_at: float
+    step: int
+
+
 class StandingQuorum:
     """The state of one standing quorum, from when it forms until the next quorum forms.
 
@@ -70,13 +76,13 @@ class StandingQuorum:
         self.is_departure_published = False
         self.is_unreachable = False
         self.regroup: Regroup | None = None
-        self._invalidated_at = self._over_at = now
+        self._invalidated_at = now
+        self._over_at = now
         self._lease_s = quorum.lease_s
         self._heartbeat_s = settings.heartbeat_interval_s
         self._notify_s = NOTIFY_INTERVALS * self._heartbeat_s
         self._renewed_at = now
-        self._steps: deque[tuple[float, int]] = deque()
-        """``(time first observed, step)`` for each recent step."""
+        self._steps: deque[_StepSample] = deque()
 
     def has_member(self, replica_id: str, incarnation: Incarnation) -> bool:
         return self.members.get(replica_id) == incarnation
@@ -137,7 +143,7 @@ class StandingQuorum:
             is_late = self.regroup.at_step > 0 and now >= self._invalidated_at + self._lease_s
             return self._invalidate(0, now) if is_late else None
         self.observe_step(step, now)
-        if now - self._steps[0][0] < OBSERVATION_WINDOW_S:
+        if now - self._steps[0].first_seen_at < OBSERVATION_WINDOW_S:
             return None
         return self._invalidate(step + 1 + self._steps_until_notified(now), now)
 
@@ -148,15 +154,17 @@ class StandingQuorum:
 
     def observe_step(self, step: int, now: float) -> None:
         """Sample the members' current step. Call this at every periodic broadcast of the lighthouse."""
-        if not self._steps or step > self._steps[-1][1]:
-            self._steps.append((now, step))
-        while len(self._steps) > STEP_SAMPLES_MIN and now - self._steps[1][0] >= OBSERVATION_WINDOW_S:
+        if not self._steps or step > self._steps[-1].step:
+            self._steps.append(_StepSample(now, step))
+        while (
+            len(self._steps) > STEP_SAMPLES_MIN and now - self._steps[1].first_seen_at >= OBSERVATION_WINDOW_S
+        ):
             self._steps.popleft()
 
     def _steps_until_notified(self, now: float) -> int:
         """Estimate how many steps will complete before a message sent now has reached every member."""
-        (first_at, first) = self._steps[0]
-        (last_at, last) = self._steps[-1]
+        first_at, first = self._steps[0]
+        last_at, last = self._steps[-1]
         if last == first:  # the step time is unknown, so assume that this step is almost done
             return int(self._notify_s / (now - first_at)) + 1
         # Measure over at least one heartbeat interval, because two samples can be almost simultaneous.

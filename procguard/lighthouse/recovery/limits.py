@@ -2,6 +2,10 @@
 
 An *incident* begins with a failure, and ends when training reaches a new step. The default limits on restarts
 apply only once it has lasted for the *retry period*: as long as the job has trained, up to ``RETRY_S_MAX``.
+
+An *attempt* is one start of the workers. It is *stepless* if it completes no step, and *stalled* if it gets
+no further than an earlier attempt. ``policy.decide`` adds each attempt to the immutable ``JobHistory``, and
+then calls ``reached_limit`` and ``pause_s``.
 """
 
 from __future__ import annotations
@@ -17,7 +21,11 @@ STALLED_RESTARTS = "--stalled-restarts"
 
 
 def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
-    """Add an attempt's time and steps, however it has ended."""
+    """Add an attempt's time and steps, however it has ended.
+
+    A renewed torchelastic watchdog timer counts as progress. The attempt's length is also deducted from the
+    time for which the policy's temporary measures remain in force.
+    """
     step = report.last_step
     incident = history.incident
     is_new_step = step is not None and (history.highest_step is None or step > history.highest_step)
@@ -74,7 +82,8 @@ def pause_s(history: JobHistory) -> float:
         longest_s = retry_period_s(history)
     else:
         longest_s = time_left_s(history)
-    seconds = min(PAUSES_S[min(max(failures, 1), len(PAUSES_S)) - 1], longest_s)
+    index = min(max(failures, 1), len(PAUSES_S)) - 1
+    seconds = min(PAUSES_S[index], longest_s)
     return seconds if seconds >= PAUSE_S_MIN else 0.0
 
 
@@ -93,9 +102,9 @@ def reached_limit(
         return ""
     if is_stalled:
         return STALLED_RESTARTS
-    return (
-        MAX_RESTARTS if limits.stepless is not None and incident.stepless_failures > limits.stepless else ""
-    )
+    if limits.stepless is not None and incident.stepless_failures > limits.stepless:
+        return MAX_RESTARTS
+    return ""
 
 
 def limit_on_failure(running: Decision, report: AttemptReport, restart_count: int) -> str:

@@ -7,6 +7,10 @@ spare, so it keeps hosting the lighthouse, and returns if the job would otherwis
 An exclusion for failures begins a *trial*. If the same rank fails on its new node, that node may be faulty
 too, so the rank moves to the next spare. Once no spare is left, all these nodes are cleared. If the
 last one then fails again without a step, the node whose failure is the oldest gets another turn.
+
+An *attempt* is one start of the workers. The nodes of the last attempt are the *members*, and a *spare* is a
+node that waits. After each attempt, ``policy.decide`` updates the immutable ``NodeHistory`` with ``aged`` and
+``with_failure``, and then calls ``place``.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ class Cluster(NamedTuple):
 
 
 class Placement(NamedTuple):
+    """The nodes of the next attempt, and the history that records this choice."""
+
     nodes: tuple[str, ...]
     history: NodeHistory
 
@@ -90,14 +96,14 @@ def with_failure(
     # A script that needs hours to fail again, such as by leaking memory, gets a longer trial.
     length_s = max(TRIAL_S_MIN, 2 * ran_s)
     if trial and trial.rank == origin.rank and (trial.followers or trial.node != node):
-        history = _followed(history, trial._replace(length_s=length_s), node, cluster)
+        history = _with_trial_failure(history, trial._replace(length_s=length_s), node, cluster)
         if trial.followers[-1:] == (node,) and is_stuck and spares(history, cluster, ()):
             return _blamed(
                 history, node, f"rank {trial.rank} keeps failing there, and other nodes may have recovered"
             )
         return history
     if not reason and history.failures.count(node) + 1 < FAILURES_MAX:
-        return _with_count(history, node, history.failures.count(node) + 1)
+        return _with_failure_count(history, node, history.failures.count(node) + 1)
     trial = None if origin.rank is None else Trial(node, origin.rank, length_s)
     return _blamed(history, node, reason or f"{FAILURES_MAX} failures began on it")._replace(trial=trial)
 
@@ -105,17 +111,22 @@ def with_failure(
 def cleared(history: NodeHistory, names: Collection[str], cluster: Cluster, reason: str) -> NodeHistory:
     """Forget the failures of some nodes. They remain the last choice among the spares."""
     if blamed := [name for name in names if history.failures.count(name) >= FAILURES_MAX]:
-        history = _with_action(history, f"Cleared {_listed(blamed, cluster)}, because {reason}")
+        history = _with_action(history, f"Cleared {_format_nodes(blamed, cluster)}, because {reason}")
     return history._replace(failures=tuple(name for name in history.failures if name not in names))
 
 
 def place(history: NodeHistory, cluster: Cluster) -> Placement:
-    """Choose the members, then the spares that never failed, then those whose failure is the oldest."""
+    """Return the nodes of the next attempt, leaving out unwanted nodes as long as enough others remain.
+
+    Choose the members, then the spares that never failed, then those whose failure is the oldest.
+    """
     unwanted: dict[str, Exclusion] = {}
-    for exclusion in _unwanted(history, cluster) if cluster.can_exclude else ():
-        if exclusion.node in cluster.ready:
-            unwanted.setdefault(exclusion.node, exclusion)
-    excluded = tuple(unwanted.values())[: max(0, len(cluster.ready) - cluster.min_nodes)]
+    if cluster.can_exclude:
+        for exclusion in _unwanted(history, cluster):
+            if exclusion.node in cluster.ready:
+                unwanted.setdefault(exclusion.node, exclusion)
+    surplus = max(0, len(cluster.ready) - cluster.min_nodes)
+    excluded = tuple(unwanted.values())[:surplus]
     left_out = {exclusion.node for exclusion in excluded}
     members = set(cluster.members)
     recency = _recency(history)
@@ -139,7 +150,7 @@ def place(history: NodeHistory, cluster: Cluster) -> Placement:
     return Placement(nodes, history)
 
 
-def _followed(history: NodeHistory, trial: Trial, node: str, cluster: Cluster) -> NodeHistory:
+def _with_trial_failure(history: NodeHistory, trial: Trial, node: str, cluster: Cluster) -> NodeHistory:
     """Handle a failure of the trial's rank after that rank has moved."""
     followers = [name for name in trial.followers if name != node and name in cluster.hosts]
     history = history._replace(trial=trial._replace(followers=(*followers, node)))
@@ -150,22 +161,26 @@ def _followed(history: NodeHistory, trial: Trial, node: str, cluster: Cluster) -
 
 
 def _blamed(history: NodeHistory, node: str, reason: str) -> NodeHistory:
+    """Make a node unwanted, by raising its failure count to the limit."""
     others = [exclusion for exclusion in history.reasons if exclusion.node != node]
-    return _with_count(history, node, FAILURES_MAX)._replace(reasons=(*others, Exclusion(node, reason)))
+    return _with_failure_count(history, node, FAILURES_MAX)._replace(
+        reasons=(*others, Exclusion(node, reason))
+    )
 
 
-def _with_count(history: NodeHistory, node: str, count: int) -> NodeHistory:
+def _with_failure_count(history: NodeHistory, node: str, count: int) -> NodeHistory:
     failures = [name for name in history.failures if name != node] + [node] * count
     expiries = dict(history.expiries) | {node: EXPIRY_S}
     return history._replace(failures=tuple(failures), expiries=tuple(expiries.items()))
 
 
 def _recency(history: NodeHistory) -> dict[str, int]:
+    """Number the nodes on which a failure has ever begun, from 1 for the oldest failure."""
     return {name: place for place, name in enumerate(history.suspects, 1)}
 
 
 def _unwanted(history: NodeHistory, cluster: Cluster) -> Iterator[Exclusion]:
-    """Yield the most certain case first, because there may be too few replacements for all."""
+    """Yield the unwanted nodes, the most certain first, because there may be too few replacements for all."""
     yield from history.drained
     usable = set(cluster.ready) - {exclusion.node for exclusion in history.drained}
     if links := [link for link in history.links if usable.issuperset(link)]:
@@ -173,7 +188,7 @@ def _unwanted(history: NodeHistory, cluster: Cluster) -> Iterator[Exclusion]:
         order = sorted(cluster.members, key=history.failures.count) + sorted(usable - set(cluster.members))
         for name in smallest_cover(links, order):
             peers = {a if b == name else b for a, b in links if name in (a, b)}
-            yield Exclusion(name, clipped(f"it cannot exchange data with {_listed(peers, cluster)}"))
+            yield Exclusion(name, clipped(f"it cannot exchange data with {_format_nodes(peers, cluster)}"))
     reasons = dict(history.reasons)
     for name, count in reversed(Counter(history.failures).items()):  # the latest failure first
         if count >= FAILURES_MAX:
@@ -183,26 +198,31 @@ def _unwanted(history: NodeHistory, cluster: Cluster) -> Iterator[Exclusion]:
 def _describe(
     before: Sequence[Exclusion], excluded: Sequence[Exclusion], nodes: Sequence[str], cluster: Cluster
 ) -> Iterator[str]:
+    """Yield a sentence for each node that is replaced, dropped or taken back."""
     members = set(cluster.members)
     joined = [name for name in nodes if name not in members]
     returned = [exclusion.node for exclusion in before if exclusion.node in joined]
     for name, reason in excluded:
         if name in members and joined:
-            spare = _listed([joined.pop(0)], cluster)
-            yield f"Replaced {_listed([name], cluster)} with {spare}, because {reason}"
+            spare = _format_nodes([joined.pop(0)], cluster)
+            yield f"Replaced {_format_nodes([name], cluster)} with {spare}, because {reason}"
         elif name in members:
-            yield f"Continued without {_listed([name], cluster)}, because {reason}"
+            yield f"Continued without {_format_nodes([name], cluster)}, because {reason}"
     for name in returned:
-        yield f"Took {_listed([name], cluster)} back into the job"
+        yield f"Took {_format_nodes([name], cluster)} back into the job"
 
 
-def _listed(names: Collection[str], cluster: Cluster) -> str:
-    """Call each node by its host, unless other nodes run there too."""
+def _format_nodes(names: Collection[str], cluster: Cluster) -> str:
+    """Format nodes for a message. Each is called by its host, unless other nodes run there too."""
     hosts = cluster.hosts
     counts = Counter(cluster.hosts.values())
     return join_names(sorted(hosts[name] if counts[hosts.get(name, "")] == 1 else name for name in names))
 
 
 def _with_action(history: NodeHistory, text: str) -> NodeHistory:
-    number = history.actions[-1][0] + 1 if history.actions else 1
-    return history._replace(actions=(*history.actions, (number, clipped(text)))[-ACTIONS_MAX:])
+    """Add a numbered sentence to the decisions that the launchers print."""
+    last_number = 0
+    if history.actions:
+        last_number, _ = history.actions[-1]
+    actions = (*history.actions, (last_number + 1, clipped(text)))
+    return history._replace(actions=actions[-ACTIONS_MAX:])

@@ -1,4 +1,18 @@
-"""Decides on the next attempt of a job without replicas. docs/concepts/recovery-policy.md has the rules."""
+"""Decides on the next attempt of a job without replicas. docs/concepts/recovery-policy.md has the rules.
+
+An *attempt* is one start of the workers, and an *incident* is a series of failures without a new step. The
+lighthouse, or a launcher without one, calls ``decide`` between attempts. That pure function:
+
+1. adds the last attempt to the job's history;
+2. looks for something to blame: the standby, the snapshot buffers, or the node on which the failure began;
+3. chooses the next nodes;
+4. ends the job if it has reached a restart limit and nothing is left to try;
+5. otherwise chooses how to restart, such as after a pause or from an older state.
+
+A *warm* attempt forks its workers from the *standby*, a process with preloaded packages. A *cold* one starts
+new interpreters. The *buffers* are the shared memory for snapshots, which the job can do without if memory
+runs out.
+"""
 
 from __future__ import annotations
 
@@ -56,15 +70,15 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     origin = _origin(attempt, report, history)
     history = _with_origin(history, origin, cluster)
 
-    known = nodes.aged(attempt.node_history, report.ran_s)
-    placement = nodes.place(_judge_nodes(known, origin, previous, history, report, cluster), cluster)
+    node_history = nodes.aged(attempt.node_history, report.ran_s)
+    placement = nodes.place(_judge_nodes(node_history, origin, previous, history, report, cluster), cluster)
     # Each node is a reason to continue only once, so that an incident cannot move in circles.
     replaced = set(cluster.members) - {*placement.nodes, *history.incident.replaced}
     has_moved = bool(replaced)
     if attempt.has_failed and not report.has_repeated_nan:
         has_remedy = has_moved or _begins_to_free_memory(previous, history)
         if option := limits.reached_limit(previous, history.incident, report.limits, has_remedy=has_remedy):
-            return _end(limits.describe(option, history), history, known, cluster)
+            return _end(limits.describe(option, history), history, node_history, cluster)
 
     if has_moved:
         history = _with_replaced(history, replaced, report.ran_s, cluster)
@@ -115,6 +129,7 @@ def _combined(attempt: Attempt) -> AttemptReport:
 
 
 def _judge_standby(history: JobHistory, attempt: Attempt, report: AttemptReport) -> JobHistory:
+    """Record a failed warm start, and blame the standby if the cold retry then completes a step."""
     if attempt.has_failed_warm:
         return history._replace(incident=history.incident._replace(has_failed_warm=True))
     if attempt.decision.is_cold_retry and report.last_step is not None:
@@ -123,6 +138,7 @@ def _judge_standby(history: JobHistory, attempt: Attempt, report: AttemptReport)
 
 
 def _judge_buffers(history: JobHistory, attempt: Attempt, report: AttemptReport) -> JobHistory:
+    """Blame the snapshot buffers for an OOM kill, or clear them if it happened without them."""
     has_failed = attempt.has_failed or attempt.has_failed_warm
     if not (has_failed and report.ran_out_of_memory and attempt.is_decision_shared):
         return history
@@ -134,21 +150,26 @@ def _judge_buffers(history: JobHistory, attempt: Attempt, report: AttemptReport)
 
 
 def _begins_to_free_memory(previous: Decision, history: JobHistory) -> bool:
+    """Return whether the next attempt drops the buffers, and that has not already proved useless."""
     return history.buffers_blamed_s > 0 and not (previous.frees_memory or history.buffers_cleared_s)
 
 
 def _origin(attempt: Attempt, report: AttemptReport, history: JobHistory) -> FailureOrigin | None:
+    """Return where the failure began, or None if no node is to blame."""
     if not attempt.has_failed or _begins_to_free_memory(attempt.decision, history):
         return None
     if not report.has_nan:
         return attempt.origin
     sources = [
-        FailureOrigin(name, own.nan_rank) for name, own in attempt.reports.items() if own.nan_rank is not None
+        FailureOrigin(name, node_report.nan_rank)
+        for name, node_report in attempt.reports.items()
+        if node_report.nan_rank is not None
     ]
     return sources[0] if len(sources) == 1 else None
 
 
 def _with_origin(history: JobHistory, origin: FailureOrigin | None, cluster: Cluster) -> JobHistory:
+    """Add the nodes of ``origin`` to those that have failed in this incident."""
     if origin is None:
         return history
     names = [*history.incident.nodes, origin.node, *(name for link in origin.links for name in link)]
@@ -164,6 +185,11 @@ def _judge_nodes(
     report: AttemptReport,
     cluster: Cluster,
 ) -> NodeHistory:
+    """Count the failure against its origin.
+
+    If a spare is available, one failure is enough to exclude a node that has caused a NaN or would end the
+    job.
+    """
     if origin is None:
         return known
     reason = ""
@@ -178,7 +204,10 @@ def _judge_nodes(
 
 
 def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: Cluster) -> JobHistory:
-    """The search for a faulty node must not use up the time that an outage may need next."""
+    """Record the replaced nodes, and deduct the last attempt from the incident's duration.
+
+    The search for a faulty node must not use up the time that an outage may need next.
+    """
     incident = history.incident
     replaced = tuple(sorted(cluster.hosts.keys() & {*incident.replaced, *names}))
     incident = incident._replace(replaced=replaced, lasted_s=max(0.0, incident.lasted_s - ran_s))
@@ -189,13 +218,17 @@ def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: 
 
 
 def _end(reason: str, history: JobHistory, known: NodeHistory, cluster: Cluster) -> NextAttempt:
-    """Keep the nodes that have seen the last failure, because they report it."""
+    """Return the decision that ends the job.
+
+    Keep the nodes that have seen the last failure, because they report it.
+    """
     known = nodes.cleared(known, history.incident.nodes, cluster, "other nodes did not help")
     same_size = cluster._replace(max_nodes=max(cluster.min_nodes, len(cluster.members)))
     return NextAttempt(Decision(reason, ends_job=True, history=history), nodes.place(known, same_size))
 
 
 def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Decision:
+    """Return ``decision`` with a sentence that names each measure and its cause."""
     history = decision.history
     previous = attempt.decision
     measures: list[tuple[str, str]] = []

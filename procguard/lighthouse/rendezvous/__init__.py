@@ -5,9 +5,11 @@ workers on a fixed set of nodes. Agents join the lighthouse (the quorum server) 
 ``rdzv/RUN_ID``, so its regular failure detection covers them too.
 
 - ``formation``: the rules for forming a round. Start here.
-- ``bad_nodes``: which live nodes a round leaves out.
-- ``run``: the state of a run.
+- ``run``: the state of a run, with a ``node_state`` for each node.
+- ``offers``: validates a node's request to join.
+- ``replacement``: when a spare may replace a silent node early.
 - ``store``: the key-value store of a round.
+- ``notes``: shared values that outlive a round.
 - ``requests``: the message handlers.
 """
 

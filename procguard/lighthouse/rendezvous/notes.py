@@ -9,6 +9,8 @@ Notes reuse the ``StoreRequest`` message. Each topic must start with ``NOTES_PRE
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from procguard.wire.messages import FRAME_BYTES_MAX
 from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreAnswer, StoreRequest
 
@@ -17,11 +19,16 @@ BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
 """The limit on the total size of a topic's notes, which must fit in a single response."""
 
 
+class _Note(NamedTuple):
+    serial: int
+    value: bytes
+
+
 class Notes:
     """Stores each node's latest note per topic. Beyond ``TOPICS_MAX`` topics, the oldest is evicted."""
 
     def __init__(self) -> None:
-        self._topics: dict[str, dict[str, tuple[int, bytes]]] = {}
+        self._topics: dict[str, dict[str, _Note]] = {}
 
     @staticmethod
     def is_note_request(request: StoreRequest) -> bool:
@@ -32,9 +39,10 @@ class Notes:
         notes = self._topics.setdefault(request.keys[0], {})
         if len(self._topics) > TOPICS_MAX:
             del self._topics[next(iter(self._topics))]
-        if request.serial >= notes.get(node, (0, b""))[0]:  # ignore an out-of-order request
-            others = sum(len(note) for name, (_, note) in notes.items() if name != node)
-            fits = others + len(request.values[0]) <= BYTES_MAX
-            notes[node] = request.serial, request.values[0] if fits else b""
-        values = tuple([note for _, note in notes.values() if note])
-        return StoreAnswer(request.round, request.serial, values, 1, "", round_over=False)
+        if node not in notes or request.serial >= notes[node].serial:  # ignore an out-of-order request
+            other_bytes = sum(len(note.value) for name, note in notes.items() if name != node)
+            fits = other_bytes + len(request.values[0]) <= BYTES_MAX
+            notes[node] = _Note(request.serial, request.values[0] if fits else b"")
+        values = tuple([note.value for note in notes.values() if note.value])
+        # The amount of 1 shows the node that this lighthouse supports notes.
+        return StoreAnswer(request.round, request.serial, values, amount=1, problem="", round_over=False)

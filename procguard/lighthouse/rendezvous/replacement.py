@@ -1,6 +1,11 @@
 """Decides when a spare may replace a silent node before its keep-alive timeout. Does no I/O.
 
 If the node was only slow, that costs a restart and the steps since its mirror, but never the job's state.
+
+A *spare* is a node that waits outside the running *round* (the current set of training nodes). A node's
+*mirror* is the copy of its snapshot in another node's memory. In a *takeover*, another node starts a new
+lighthouse because the previous one's node, the *predecessor*, is silent. ``RendezvousRequests`` runs these
+checks twice per second.
 """
 
 from __future__ import annotations
@@ -34,7 +39,8 @@ def replaceable_node(run: Run, slots: Iterable[Slot], heartbeat_timeout_s: float
         and not (slot.suspect or slot.stopped)
     }
     names = {node.name for node in run.round.nodes} if run.round else set()
-    if len(unreachable := (names & by_name.keys()) - reachable) != 1:
+    unreachable = (names & by_name.keys()) - reachable
+    if len(unreachable) != 1:
         return None
     (name,) = unreachable
     is_silent = now - by_name[name].heartbeat_at >= SILENT_S
@@ -60,7 +66,7 @@ def _is_replaceable(run: Run, name: str, reachable: Collection[str]) -> bool:
     if run.finished or not all(offer.has_default_keep_alive for offer in offers.values()):
         return False
     present = {node_name: node for node_name, node in run.nodes.items() if node_name in reachable}
-    others = [present[offer] for offer in offers if offer in present]
+    others = [present[node_name] for node_name in offers if node_name in present]
     vacancies = len(offers) - len(others)
     is_mirrored = bool(others) and vacancies == 1 and all(other.mirrored_step is not None for other in others)
     spares = [node.offer for node_name, node in present.items() if node_name not in offers and node.offer]

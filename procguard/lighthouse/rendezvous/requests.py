@@ -18,8 +18,9 @@ from procguard.lighthouse.leases import EVICTION_RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s
+from procguard.lighthouse.rendezvous.node_state import LiveNode
 from procguard.lighthouse.rendezvous.replacement import is_predecessor_lost, mirrored_step, replaceable_node
-from procguard.lighthouse.rendezvous.run import LiveNode, Run
+from procguard.lighthouse.rendezvous.run import Run
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
 from procguard.wire.messages import Cause, CauseKind, Settings, StopScope
@@ -46,6 +47,8 @@ INITIAL_STATUS = Run("").status(0)
 
 
 class RendezvousRequests:
+    """Connects each ``Run`` to the lighthouse's messages, timers and failure detection."""
+
     def __init__(
         self,
         settings: Settings,
@@ -90,7 +93,8 @@ class RendezvousRequests:
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
             self._timers.start(Timer.NODES_RECONNECT, self._members.jobs[job_id], now, keep_alive_s)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
-        is_new |= name in run.nodes and run.nodes[name].has_handed_over != report.has_handed_over
+        if name in run.nodes and run.nodes[name].has_handed_over != report.has_handed_over:
+            is_new = True  # a handover does not change the report's serial number
         rejection = run.report(peer, name, report)
         if rejection is not None:
             self._outbox.send(peer, rejection)
@@ -158,6 +162,7 @@ class RendezvousRequests:
         self._members.mark_changed(run.job_id)
 
     def evict_replaceable_nodes(self, lease: LeaseUpdate | None, now: float) -> None:
+        """Stop waiting for silent nodes before their timeout, where ``replacement`` allows it."""
         for job_id in sorted(self.runs.keys() & self._members.jobs.keys()):
             run = self.runs[job_id]
             job = self._members.jobs[job_id]
@@ -252,8 +257,10 @@ class RendezvousRequests:
         run.record_time(now)
         self._set_timer(run, now)
         self._tolerate_stalls(job, run, now)
-        is_open = run.exceeds_restart_limit and not run.is_failure_confirmed
-        self._timers.run_while(is_open, Timer.RESTART_LIMIT, run, now, self._settings.disconnect_grace_s)
+        awaits_confirmation = run.exceeds_restart_limit and not run.is_failure_confirmed
+        self._timers.run_while(
+            awaits_confirmation, Timer.RESTART_LIMIT, run, now, self._settings.disconnect_grace_s
+        )
         if isinstance(outcome, RoundAssignment):
             peers = [run.nodes[node.name].peer for node in outcome.nodes]
             self._outbox.effects.append(SendMessage(tuple(peers), RoundFormed(self._ids.epoch, outcome)))
@@ -285,8 +292,9 @@ class RendezvousRequests:
         Changes to ``RunStatus.waiting`` alone are not broadcast, because every arriving node would cause one.
         Nodes receive that field in the answers to their own reports.
         """
-        before, run.last_status = run.last_status, run.status(self._ids.epoch)
-        status = run.last_status
+        before = run.last_status
+        status = run.status(self._ids.epoch)
+        run.last_status = status
         if before is not None and status._replace(waiting=before.waiting) == before:
             return
         peers = tuple([node.peer for node in run.nodes.values()])
@@ -319,6 +327,7 @@ def _slots(job: Job) -> Iterable[Slot]:
 
 
 def _apply_drains(job: Job, run: Run) -> None:
+    """Pass operators' requests to drain a node on to the run."""
     for member in job.live():
         if member.stop_scope is StopScope.GROUP:
             run.drain(member.replica_id, member.stop_reason)

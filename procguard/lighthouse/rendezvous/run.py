@@ -6,13 +6,21 @@ The nodes then stop their workers. To join the next round, each node sends an *o
 
 The run succeeds when all workers of one round succeed. It also ends if a node aborts it or the restart limit
 is reached.
+
+``RendezvousRequests`` drives a run in three steps:
+
+1. ``report`` records what a node has sent.
+2. ``update`` cancels the round or ends the run, given which nodes are alive.
+3. ``form`` begins the next round. ``formation`` decides when, and ``recovery.policy`` with which nodes.
+
+The policy may *exclude* a faulty node, or one that an operator has *drained*. A *spare* is any other node
+that has sent an offer and is not in the round.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from math import inf
-from typing import NamedTuple
 
 from procguard.lighthouse.recovery import policy
 from procguard.lighthouse.recovery.nodes import Cluster
@@ -23,10 +31,12 @@ from procguard.lighthouse.rendezvous.formation import (
     reason_to_wait,
     should_grow,
 )
+from procguard.lighthouse.rendezvous.node_state import LiveNode, Node, is_alive
 from procguard.lighthouse.rendezvous.notes import Notes
+from procguard.lighthouse.rendezvous.offers import check_offer
 from procguard.lighthouse.rendezvous.store import Store
-from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, Rejection, clipped
-from procguard.wire.recovery_messages import AttemptReport, Decision
+from procguard.wire.messages import Cause, CauseKind, Incarnation, LeaveReason, Rejected, clipped
+from procguard.wire.recovery_messages import Decision
 from procguard.wire.rendezvous_messages import (
     COLD_RETRY,
     DRAIN,
@@ -50,51 +60,15 @@ from procguard.wire.rendezvous_messages import (
 )
 
 STATUS_ABSENCES_MAX = 8
-"""Each one causes a broadcast, and all nodes may be leaving."""
+"""The most absent nodes that a status lists. Each one causes a broadcast, and all nodes may be leaving."""
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 """The status when no node is waiting. Its reason, ``GOES_ON``, means that the current round continues."""
 
 
-class LiveNode(NamedTuple):
-    incarnation: Incarnation
-    suspect: bool
-    """Whether the node is disconnected but still within its grace period for reconnecting."""
-
-
-class Node:
-    __slots__ = (
-        "attempt",
-        "can_restart",
-        "has_handed_over",
-        "host",
-        "incarnation",
-        "is_mirror_saved",
-        "mirrored_step",
-        "offer",
-        "peer",
-        "serial",
-        "step",
-    )
-
-    def __init__(self, incarnation: Incarnation) -> None:
-        self.incarnation = incarnation
-        self.peer = b""
-        """The ID of the connection on which the node's last report arrived."""
-        self.serial = 0
-        """The sequence number of the node's last report."""
-        self.can_restart = True
-        """False once the node's torchrun agent is in its exit barrier, where it cannot restart workers."""
-        self.offer: NodeOffer | None = None
-        """The node's request to join the next round."""
-        self.attempt: AttemptReport | None = None
-        self.step = 0
-        self.mirrored_step: int | None = None
-        self.is_mirror_saved = self.has_handed_over = False
-        self.host = ""
-
-
 class Run:
+    """The nodes of one run, its current round, and whether it has ended."""
+
     def __init__(self, job_id: str) -> None:
         self.job_id = job_id
         self.nodes: dict[str, Node] = {}
@@ -109,7 +83,9 @@ class Run:
         """Why the current round was canceled, or empty if it is still running."""
         self._cancel_cause = CancelCause()
         self._purpose = ""
+        """Why the round was ended deliberately, such as ``DRAIN``, or empty."""
         self._absences: dict[str, Absence] = {}
+        """The nodes that dropped out after something else had canceled the round."""
         self.finished: dict[str, Finish] = {}
         """The nodes whose workers succeeded in the current round, including nodes that have since left."""
         self.failure = ""
@@ -133,14 +109,17 @@ class Run:
         self.notes = Notes()
         """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
         self._history = NodeHistory()
+        """The recovery policy's evidence against nodes."""
         self._excluded: tuple[Exclusion, ...] = ()
         """The nodes that this round has left out, or that the next one is about to."""
         self._origin: FailureOrigin | None = None
+        """Where this round's failure began, if a node has reported that."""
         self._ran_s = 0.0
         self._running_since: float | None = None
         self._highest_round_number = 0
         """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}
+        """The group rank of each node in the current round, by name and incarnation."""
 
     # --- node reports
 
@@ -153,7 +132,7 @@ class Run:
             return None
         is_new = report.serial > node.serial
         if is_new and report.offer is not None:
-            rejection = _check_offer(report.offer, self._other_offers(name))
+            rejection = check_offer(report.offer, self._other_offers(name))
             if rejection is not None:
                 return rejection
         node.peer = peer
@@ -206,15 +185,21 @@ class Run:
             self.nodes[name] = self.nodes.pop(name)  # move the node to the end of the arrival order
 
     def _record_origin(self, origin: FailureOrigin) -> None:
-        """Keep the first node that is named, and all links. A probe is better evidence than a diagnosis."""
+        """Merge a node's report of where the failure began.
+
+        Keep the first node that is named, and all broken links. Links replace the node, because they come
+        from a network probe, which is better evidence than a diagnosis.
+        """
         members = {name for name, _ in self._ranks}
         known = self._origin.links if self._origin else ()
-        if links := [link for link in origin.links if len(members.intersection(link)) == len(link)]:
+        links = [link for link in origin.links if len(members.intersection(link)) == len(link)]
+        if links:
             self._origin = FailureOrigin(links=tuple(dict.fromkeys((*known, *links))))
         elif self._origin is None and origin.node in members:
             self._origin = origin._replace(links=())
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
+        """Return whether the node is in the current round, and its report refers to that round."""
         is_in_round = self._rank_of(name, node) is not None
         return is_in_round and self.round is not None and report.round == self.round.id.number
 
@@ -235,7 +220,8 @@ class Run:
         self._purpose = ""
         self._history = round.history or NodeHistory()
         self._excluded = self._history.excluded
-        self._origin = self._running_since = None
+        self._origin = None
+        self._running_since = None
         self._ran_s = 0.0
         self.finished.clear()
         self._absences.clear()
@@ -263,9 +249,13 @@ class Run:
             self._cancel_cause = CancelCause(kind, node)
 
     def _restart_for(self, purpose: str, reason: str, node: str) -> None:
-        """Cancel the round without a failure. One that a peer has already reported was only a consequence."""
+        """Cancel the round deliberately.
+
+        A failure that a peer has already reported was only a consequence, and does not count.
+        """
         if self.failure:
-            self.failure = self.cancel_reason = ""
+            self.failure = ""
+            self.cancel_reason = ""
         self._purpose = self._purpose or purpose
         self.cancel_round(reason, node=node)
 
@@ -316,14 +306,14 @@ class Run:
             ended: the nodes of the current round that are known to have failed or left, with the causes.
             settling: whether the lighthouse has just restarted, so that missing nodes may still reconnect.
         """
-        for name in [n for n, node in self.nodes.items() if not _is_alive(node, live.get(n))]:
+        for name in [n for n, node in self.nodes.items() if not is_alive(node, live.get(n))]:
             del self.nodes[name]
         if self.round is None:
             return
         for name, known in self.nodes.items():
             if known.offer is not None and self._rank_of(name, known) is not None:
                 self.cancel_round(f"{name} is restarting its workers", node=name)
-        survivors = {node.name for node in self.round.nodes if _is_alive(node, live.get(node.name))}
+        survivors = {node.name for node in self.round.nodes if is_alive(node, live.get(node.name))}
         if settling and self.has_missing_nodes(live, ended):
             return
         if all(node.name in self.finished for node in self.round.nodes):
@@ -354,6 +344,7 @@ class Run:
         ]
 
     def _cancel_without(self, name: str, cause: Cause | None) -> None:
+        """Cancel the round because the node ``name`` has failed or left."""
         why = cause or "it did not reconnect after the lighthouse restarted"
         has_left = cause and cause.kind is CauseKind.LEFT and cause.leave_reason is not LeaveReason.FAILED
         kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
@@ -362,6 +353,7 @@ class Run:
             self._absences.setdefault(name, Absence(name, bool(has_left)))
 
     def _check_restart_is_possible(self, live_count: int) -> None:
+        """Fail the run if too few nodes remain that can restart their workers."""
         finished = sum(not node.can_restart for node in self.nodes.values())
         if finished and self.limits and live_count - finished < self.limits.min_nodes:
             self.finish(
@@ -371,7 +363,7 @@ class Run:
     def has_missing_nodes(self, live: Mapping[str, LiveNode], ended: Collection[str]) -> bool:
         """Whether a node of the current round has not reconnected since the lighthouse restarted."""
         nodes = self.round.nodes if self.round else ()
-        return any(not _is_alive(node, live.get(node.name)) and node.name not in ended for node in nodes)
+        return any(not is_alive(node, live.get(node.name)) and node.name not in ended for node in nodes)
 
     def form(
         self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool
@@ -392,12 +384,19 @@ class Run:
         if isinstance(chosen, RoundWaiting):
             self.waiting = chosen
             return chosen
-        outcome, history = chosen.placement
-        follows_policy = any(self.nodes[name].attempt for name in outcome)
+        return self._begin_next_round(chosen, requesting, epoch)
+
+    def _begin_next_round(
+        self, chosen: policy.NextAttempt, requesting: Mapping[str, NodeOffer], epoch: int
+    ) -> RoundAssignment:
+        names, history = chosen.placement
+        follows_policy = any(self.nodes[name].attempt for name in names)
         nodes = tuple(
-            [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
+            RoundNode(name, self.nodes[name].incarnation, self.nodes[name].serial, requesting[name])
+            for name in names
         )
-        self.restart_count += bool(self.failure)
+        if self.failure:
+            self.restart_count += 1
         round_id = RoundId(epoch, self._highest_round_number + 1)
         absences = tuple(self._absences.values())
         formed = RoundAssignment(
@@ -410,10 +409,10 @@ class Run:
             chosen.decision if follows_policy else None,
         )
         self._begin_round(formed)
-        for name in outcome:
+        for name in names:
             self.nodes[name].offer = None
         # From this, a node that was left out learns that it is a spare, and stops writing the job's report.
-        self.waiting = NOT_WAITING._replace(have=len(requesting) - len(outcome))
+        self.waiting = NOT_WAITING._replace(have=len(requesting) - len(names))
         return formed
 
     def _choose_nodes(
@@ -448,6 +447,10 @@ class Run:
     def _apply_policy(
         self, ready: list[str], offers: Mapping[str, NodeOffer], limits: RunLimits
     ) -> policy.NextAttempt:
+        """Let the recovery policy choose among the ``ready`` nodes.
+
+        Nodes with the same version of ProcGuard as a survivor of the last round are offered first.
+        """
         present = {(name, self.nodes[name].incarnation) for name in ready}
         members = [name for name, incarnation in self._ranks if (name, incarnation) in present]
         releases = {offers[name].release for name in members}
@@ -475,7 +478,7 @@ class Run:
     def is_abandoned(self, live: Mapping[str, LiveNode]) -> bool:
         """Return whether all nodes are gone, so that another run can reuse the ID."""
         nodes = self.round.nodes if self.round else ()
-        return not self.nodes and not any(_is_alive(node, live.get(node.name)) for node in nodes)
+        return not self.nodes and not any(is_alive(node, live.get(node.name)) for node in nodes)
 
     def serial_of(self, name: str, incarnation: Incarnation) -> int:
         """Return the sequence number of a node's last report, or 0 if there was none."""
@@ -507,41 +510,10 @@ class Run:
     def _absent(self, live: Mapping[str, LiveNode], requesting: Collection[str]) -> list[str]:
         """Return the surviving nodes of the previous round that are expected to rejoin but have not yet."""
         nodes = self.round.nodes if self.round else ()
-        names = [node.name for node in nodes if _is_alive(node, live.get(node.name))]
-        return [n for n in names if n not in requesting and self.finished.get(n) is not Finish.FINAL]
+        names = [node.name for node in nodes if is_alive(node, live.get(node.name))]
+        return [
+            name for name in names if name not in requesting and self.finished.get(name) is not Finish.FINAL
+        ]
 
     def _rank_of(self, name: str, node: Node) -> int | None:
         return self._ranks.get((name, node.incarnation))
-
-
-def _is_alive(node: Node | RoundNode, live: LiveNode | None) -> bool:
-    return live is not None and live.incarnation == node.incarnation
-
-
-def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
-    limits = offer.limits
-    if not 1 <= limits.min_nodes <= limits.max_nodes:
-        return _conflict(
-            f"--nnodes {limits.min_nodes}:{limits.max_nodes} is invalid. Use MIN:MAX with 1 <= MIN <= MAX."
-        )
-    for name, other in others.items():
-        if other.limits != limits:
-            return _conflict(
-                f"this node has {_format_limits(limits)}, but {name} has {_format_limits(other.limits)}; "
-                "use the same settings on all nodes"
-            )
-        if offer.node_rank is not None and other.node_rank == offer.node_rank:
-            return _conflict(
-                f"node rank {offer.node_rank} is already used by {name}. Use a unique --node-rank."
-            )
-    return None
-
-
-def _conflict(text: str) -> Rejected:
-    return Rejected(Rejection.RUN_CONFLICT, text, "", 0)
-
-
-def _format_limits(limits: RunLimits) -> str:
-    restarts = "unlimited" if limits.max_restarts is None else limits.max_restarts
-    nodes = f"{limits.min_nodes}:{limits.max_nodes} nodes"
-    return f"{nodes}, {restarts} restarts, last_call_timeout={limits.last_call_s:g}"

@@ -10,7 +10,8 @@ from __future__ import annotations
 import pytest
 
 from procguard.lighthouse.rendezvous.formation import WORKER_STOP_TIMEOUT_S
-from procguard.lighthouse.rendezvous.run import LiveNode, Run
+from procguard.lighthouse.rendezvous.node_state import LiveNode
+from procguard.lighthouse.rendezvous.run import Run
 from procguard.wire.messages import Cause, CauseKind, Incarnation, Rejected, Rejoin
 from procguard.wire.rendezvous_messages import (
     Finish,
