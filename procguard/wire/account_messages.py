@@ -1,6 +1,10 @@
 """A job's *account*: the part of its launchers' record that dashboards, metrics and webhooks show.
 
 Fields that end in ``at`` are Unix times on the clock of the launcher that has sent the account.
+
+A *launcher* is the ``procguard-run`` process of one node. Each repeats an ``AccountReport`` to the lighthouse
+(the coordination server), which answers with an ``AccountReceipt``. The lighthouse makes one launcher the
+*reporter*, so that the job has one account and each alert is posted once.
 """
 
 from __future__ import annotations
@@ -34,7 +38,10 @@ class AccountState(IntEnum):
 
 @optional_fields()
 class AccountIncident(NamedTuple):
-    """The fields are those of ``report.record.Incident``. ``text`` names the subject and the cause."""
+    """One failure, departure or other interruption of the job.
+
+    The fields are those of ``report.record.Incident``. ``text`` names the subject and the cause.
+    """
 
     key: Text
     kind: Text
@@ -50,6 +57,8 @@ class AccountIncident(NamedTuple):
 
 @optional_fields()
 class Account(NamedTuple):
+    """A summary of a job's state, progress and losses at the time ``at``."""
+
     job_id: Name
     at: Seconds
     has_replicas: bool = False
@@ -75,7 +84,7 @@ class Account(NamedTuple):
     steps_at_risk: UInt63 | None = None
     """The steps that are not on disk, or None if ProcGuard does not save the job's state."""
     incidents: tuple[AccountIncident, ...] = ()
-    """The most recent ones, oldest first."""
+    """The most recent incidents, oldest first."""
     history: tuple[tuple[Seconds, UInt63], ...] = ()
     """The step over time."""
     warnings: tuple[Text, ...] = ()
@@ -116,7 +125,7 @@ class Standing(IntEnum):
 
 @optional_fields()
 class AccountReport(NamedTuple):
-    """Every launcher repeats this. Only the reporter's ``account`` and ``alerts`` take effect."""
+    """A launcher's periodic report. Only the reporter's ``account`` and ``alerts`` take effect."""
 
     serial: UInt63
     standing: Standing
@@ -129,10 +138,13 @@ class AccountReport(NamedTuple):
     wants_account: bool = False
     is_leaving: bool = False
     is_last: bool = False
+    """Whether this is the launcher's final report, after which the lighthouse forgets it."""
 
 
 @optional_fields()
 class AccountReceipt(NamedTuple):
+    """The lighthouse's answer to the ``AccountReport`` with the same ``serial``."""
+
     serial: UInt63
     is_reporter: bool = False
     is_deputy: bool = False

@@ -1,4 +1,8 @@
-"""Messages in which agents report their built-in node checks, and learn whether their node must retire."""
+"""Messages in which agents report their built-in node checks, and learn whether their node must retire.
+
+Each node's agent tests its hardware, and the lighthouse compares the results in ``lighthouse.node_checks``. A
+node that *retires* leaves the job.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ class CheckDecision(IntEnum):
     STAY = 0
     """The node has passed, or most nodes fail the same checks."""
     WAIT = 1
+    """Too few other nodes have reported for a comparison."""
     RETIRE = 2
 
 

@@ -201,6 +201,7 @@ def _strip_unknown_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
 
 
 def _known_fields(value: Any, hint: Any) -> Any:
+    """Return the decoded ``value`` without the trailing fields that its type ``hint`` lacks, recursively."""
     if not isinstance(value, list):
         return value
     origin = get_origin(hint)
@@ -261,6 +262,7 @@ def _last_field(kind: Any) -> str | None:
 
 
 def _frame_type(kind: Any, **type_overrides: Any) -> Any:
+    """Return the type of a whole frame: the version and the kind, followed by the message's fields."""
     hints = get_type_hints(kind, include_extras=True) | type_overrides
     fields = [("frame_version", int), ("frame_kind", int), *((name, hints[name]) for name in kind._fields)]
     frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # the fields are dynamic

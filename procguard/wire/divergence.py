@@ -74,7 +74,8 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     sums = tuple([int(digits, 16) for digits in match[2].split()])
     healed_at = None if match[3] is None else int(match[3])
     weighted = None
-    if (found := _WEIGHTED_SUM.search(text)) and found[1]:
+    found = _WEIGHTED_SUM.search(text)
+    if found and found[1]:
         text = text[: found.start(1)] + text[found.end(1) :]
         weighted = int(found[1], 16)
     return text, StateChecksum(match[1] == b"heal", sums, healed_at, weighted)
@@ -97,7 +98,7 @@ def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
     known = [report for report in reported if report is not None]
     if len(known) < len(reported):
         return None
-    sums = tuple([one for report in known for one in report.sums])
+    sums = tuple([checksum for report in known for checksum in report.sums])
     healed_at = max([report.healed_at for report in known if report.healed_at is not None], default=None)
     weighted = None
     if all(report.weighted is not None for report in known):
@@ -108,14 +109,19 @@ def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
-    reported = [
-        (p, state) for p in participants if CHECKSUM_MARKER in p.data and (state := split_checksum(p.data)[1])
-    ]
+    reported = []
+    for participant in participants:
+        if CHECKSUM_MARKER in participant.data:
+            _, checksum = split_checksum(participant.data)
+            if checksum is not None:
+                reported.append((participant, checksum))
     if len(reported) < 2:
         return None
-    furthest = max((p.step, p.committed_in) for p in participants)
+    step, committed_in = max((participant.step, participant.committed_in) for participant in participants)
     compared = {
-        p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest and state.sums
+        participant.replica_id: state
+        for participant, state in reported
+        if participant.step == step and participant.committed_in == committed_in and state.sums
     }
     if all_weigh(participants):
         compared = {
@@ -125,12 +131,13 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     if len(counted) < 2:
         return None
     verifies = any(state.healed_at is not None for state in compared.values())
-    sums = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums])).sums
-    matching = tuple([name for name, state in compared.items() if state.sums == sums])
+    # Trust the state that has gone longest without a heal, and among equals the most common one.
+    trusted = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums]))
+    matching = tuple([name for name, state in compared.items() if state.sums == trusted.sums])
     majority = matching if verifies or 2 * len(matching) > len(compared) else ()
     odd = tuple([name for name in compared if name not in majority])
     healing = tuple([name for name in odd if majority and compared[name].heals])
-    return Divergence(furthest[0], odd, majority, healing)
+    return Divergence(step, odd, majority, healing)
 
 
 def is_verification(participants: Sequence[Participant]) -> bool:

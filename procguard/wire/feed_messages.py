@@ -1,4 +1,9 @@
-"""The *feed*: the numbered events of a launch, from which each launcher builds the job's report."""
+"""The *feed*: the numbered events of a launch, from which each launcher builds the job's report.
+
+A *launcher* is the ``procguard-run`` process of one node, and a *launch* is one start of the job, including
+all restarts. The lighthouse (the quorum server) keeps the feed, and launchers poll it. They also add events
+of their own, called *notes*. One launcher, the *writer*, stores the report.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,8 @@ class EventCause(IntEnum):
 
 @optional_fields("cause", "min_replicas")
 class FeedEvent(NamedTuple):
+    """One event. ``EventKind`` describes what ``text``, ``detail`` and ``seconds`` mean for each kind."""
+
     kind: EventKind
     step: UInt63 = 0
     replica: Text = ""
@@ -85,14 +92,17 @@ class FeedEvent(NamedTuple):
 
 @optional_fields("lighthouse_host", "account")
 class FeedRequest(NamedTuple):
+    """A launcher's request for the events that it does not have yet."""
+
     job_id: Name
     token: Name
     """Identifies the launcher's process."""
     feed: Text
+    """The feed's name from the last answer."""
     position: UInt63
     """How many events of ``feed`` the launcher has."""
     uptime_s: Seconds
-    """A feed that has been idle for longer belongs to an earlier launch."""
+    """How long the launcher has run. A feed that has been idle for longer belongs to an earlier launch."""
     can_write: bool
     is_writer: bool
     notes: Annotated[tuple[tuple[Name, FeedEvent], ...], Meta(max_length=NOTES_MAX)]
@@ -105,18 +115,21 @@ class FeedRequest(NamedTuple):
 
 @optional_fields("server", "receipt")
 class FeedAnswer(NamedTuple):
+    """The lighthouse's answer to a ``FeedRequest``, with the next page of events."""
+
     feed: Text = ""
-    """Changes with the launch and with the lighthouse. Empty if this launch has no events yet."""
+    """The feed's name, which changes with the launch and the lighthouse. Empty if there are no events yet."""
     position: UInt63 = 0
     """The number of events before ``events``."""
     events: tuple[tuple[Seconds, FeedEvent], ...] = ()
-    """With their ages."""
+    """The age and content of each event."""
     has_more: bool = False
     commit: tuple[Seconds, FeedEvent] | None = None
     """The latest commit, if it is newer than all events."""
     writer: Text = ""
     """The token of the launcher that stores the report."""
     noted: tuple[Name, ...] = ()
+    """The IDs of the notes that this answer acknowledges."""
     uptime_s: Seconds = 0.0
     """Echoes the request, which dates an answer that was read late."""
     server: tuple[Text, Text] | None = None

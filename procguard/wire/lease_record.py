@@ -1,4 +1,8 @@
-"""The record that says which launcher hosts a job's lighthouse."""
+"""The record that says which launcher hosts a job's lighthouse.
+
+The right to host the lighthouse (the coordination server) is the *lease*. Launchers, one per node, compete
+for it by writing these records as JSON into the checkpoint directory. See ``lighthouse.lease``.
+"""
 
 from __future__ import annotations
 

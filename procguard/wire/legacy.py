@@ -61,6 +61,7 @@ def reject_legacy(role: str, hello: Hello) -> Rejected:
 
 
 def cancel_cause_of(text: str) -> CancelCause:
+    """Derive why a rendezvous round was canceled from the words of an earlier lighthouse."""
     if match := re.match(r"workers failed on (\S+): ", text):
         return CancelCause(CancelKind.WORKER_FAILED, match[1])
     if match := re.match(r"(\S+) was lost: (left)?", text):
@@ -69,6 +70,7 @@ def cancel_cause_of(text: str) -> CancelCause:
 
 
 def with_cause(event: FeedEvent) -> FeedEvent:
+    """Return ``event``, with the ``cause`` of a failure derived from its text if it has none."""
     if event.cause is not None or event.kind is not EventKind.FAILURE:
         return event
     causes = (cause for prefix, cause in _EVENT_CAUSES.items() if event.text.startswith(prefix))

@@ -2,6 +2,9 @@
 
 The lighthouse keeps a list of the launchers, and gives each a node rank. A launcher without one is a *spare*.
 The *owner* is the launcher that started the lighthouse.
+
+A *launcher* is the ``procguard-run`` process of one node. If the owner is lost, another launcher *takes over*
+by starting a new lighthouse.
 """
 
 from __future__ import annotations
@@ -81,6 +84,8 @@ class LeaseUpdate(NamedTuple):
 
 @optional_fields("is_other_job", "stop_request", "nodes", "spares")
 class NodeListAnswer(NamedTuple):
+    """The lighthouse's answer to a ``NodeListRequest``, with the launcher's rank and the job's state."""
+
     epoch: UInt63
     owner: Text
     """The owner's token, or empty if the lighthouse was started separately."""

@@ -1,4 +1,9 @@
-"""The input and output of ``lighthouse.recovery``, the recovery policy of a job without replicas."""
+"""The input and output of ``lighthouse.recovery``, the recovery policy of a job without replicas.
+
+An *attempt* is one start of the workers. After it, each node sends an ``AttemptReport``, and all receive the
+same ``Decision``. A *warm* attempt forks its workers from the *standby*, a process with preloaded packages. A
+*cold* one starts new interpreters. In a *takeover*, another node starts a new lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from procguard.wire.messages import Name, Seconds, Text, UInt63, optional_fields
 
 @optional_fields()
 class RestartLimits(NamedTuple):
-    """A limit of None does not apply."""
+    """The limits on a job's restarts. A limit of None does not apply."""
 
     total: UInt63 | None = None
     """An explicit ``--max-restarts``, which the rendezvous enforces."""
@@ -55,14 +60,15 @@ class OpenIncident(NamedTuple):
     stepless_failures: UInt63 = 0
     """The failures since any step was completed, even a repeated one."""
     failed_resumes: UInt63 = 0
-    """Those of them in which the workers had loaded a snapshot."""
+    """The stepless failures in which the workers had loaded a snapshot."""
     lasted_s: Seconds = 0.0
-    """Without the attempts after which a node was replaced."""
+    """The incident's duration, without the attempts after which a node was replaced."""
     nodes: tuple[Name, ...] = ()
     """The nodes on which the failures began."""
     replaced: tuple[Name, ...] = ()
     """The nodes that the job has left, even if it has taken them back."""
     has_failed_warm: bool = False
+    """Whether a warm attempt has failed before its first step."""
 
 
 @optional_fields()

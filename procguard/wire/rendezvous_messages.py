@@ -5,6 +5,9 @@ assigns each node a group rank. When a round is *canceled*, all nodes stop their
 
 A ``token`` is the unique ID of an agent's process. An ``incarnation`` lasts from when a node joins until it
 fails or leaves. The ``epoch`` increases with every start of the lighthouse.
+
+An agent repeats a ``NodeReport``. It receives a ``RunStatus`` in reply, and ``RoundFormed`` when it has a
+place in a round.
 """
 
 from __future__ import annotations
@@ -124,7 +127,10 @@ class Exclusion(NamedTuple):
 
 @optional_fields("followers")
 class Trial(NamedTuple):
-    """``rank`` has failed on ``node``. The failure follows it if it fails elsewhere within ``length_s``."""
+    """A test of whether a failure belongs to a node or to the rank that ran on it.
+
+    ``rank`` has failed on ``node``. The failure follows it if it fails elsewhere within ``length_s``.
+    """
 
     node: Name
     rank: UInt63
@@ -164,6 +170,8 @@ class Absence(NamedTuple):
 
 @optional_fields("purpose", "history", "absences", "decision")
 class RoundAssignment(NamedTuple):
+    """A round's nodes and settings. All of its nodes receive the same assignment."""
+
     id: RoundId
     restart_count: UInt63
     """The number of worker failures in this run, across all nodes."""
@@ -173,7 +181,7 @@ class RoundAssignment(NamedTuple):
     """The purpose for which the previous round was ended, if any."""
     history: NodeHistory | None = None
     absences: tuple[Absence, ...] = ()
-    """Those of the previous round."""
+    """The nodes that dropped out of the previous round after it was canceled."""
     decision: Decision | None = None
     """None unless the nodes have sent an ``AttemptReport``."""
 
@@ -353,7 +361,7 @@ class RunStatus(NamedTuple):
     excluded: tuple[Exclusion, ...] = ()
     """The nodes that ``round`` has left out, or that the next round is about to."""
     absences: tuple[Absence, ...] = ()
-    """The first ones of ``round``, in case this lighthouse exits before it forms the next."""
+    """The first nodes that dropped out of ``round``, in case this lighthouse exits before the next round."""
 
 
 class RoundFormed(NamedTuple):

@@ -256,6 +256,8 @@ class HealthIncidentView(NamedTuple):
 
 @optional_fields("expected_replicas")
 class HealthView(NamedTuple):
+    """Whether a job is making progress, with its step statistics."""
+
     state: HealthState
     reason: Text
     in_state_s: Seconds = 0.0
@@ -281,9 +283,9 @@ class HealthView(NamedTuple):
     stack: Text = ""
     """The Python stack of the first replica in ``waited_for``, innermost frame last, or empty if unknown."""
     history: tuple[ThroughputSample, ...] = ()
-    """Oldest first. Adjacent samples are merged to bound the length."""
+    """The job's throughput, oldest first. Adjacent samples are merged to bound the length."""
     incidents: tuple[HealthIncidentView, ...] = ()
-    """The most recent ones, newest first."""
+    """The most recent health incidents, newest first."""
     quarantines: UInt63 = 0
     """Number of quarantines since the lighthouse started."""
     expected_replicas: UInt63 | None = None

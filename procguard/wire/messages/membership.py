@@ -1,4 +1,9 @@
-"""The messages with which a replica registers, stays alive and leaves, or is removed by an operator."""
+"""The messages with which a replica registers, stays alive and leaves, or is removed by an operator.
+
+The lighthouse (the quorum server) answers each rank's ``Hello`` with ``Welcome`` or ``Rejected``. The rank's
+*listener*, a helper process or thread, then sends heartbeats. The package's docstring defines the other
+terms.
+"""
 
 from __future__ import annotations
 
@@ -217,6 +222,8 @@ class StopScope(IntEnum):
 
 @optional_fields("stops")
 class Heartbeat(NamedTuple):
+    """A rank's periodic sign of life, with its progress."""
+
     token: Token
     incarnation: Incarnation
     threaded: bool
@@ -233,6 +240,8 @@ class Heartbeat(NamedTuple):
 
 @optional_fields("reason", "is_main")
 class Leave(NamedTuple):
+    """Announces that a rank, and with it its replica, leaves the job."""
+
     token: Token
     incarnation: Incarnation
     step: UInt63
@@ -318,6 +327,8 @@ class Settings(NamedTuple):
 
 @optional_fields("capability_level")
 class Welcome(NamedTuple):
+    """Accepts a ``Hello``. The failure notifications after number ``seq`` appear on ``notice_port``."""
+
     epoch: UInt63
     incarnation: Incarnation
     notice_port: UInt63

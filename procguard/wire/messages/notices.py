@@ -1,4 +1,9 @@
-"""The notifications that the lighthouse publishes when a member has failed or left."""
+"""The notifications that the lighthouse publishes when a member has failed or left.
+
+A *member* is a replica of the job. Each of its ranks has a *listener*, a helper that subscribes to the
+notifications. Published messages can be lost, so they are numbered, and a listener that finds a gap sends
+``Resync``. The reply also renews the rank's *lease*: the time for which it may keep reusing its quorum.
+"""
 
 from __future__ import annotations
 
