@@ -1,4 +1,10 @@
-"""Finds the lighthouse and the key of the job that runs in a checkpoint directory."""
+"""Finds the lighthouse and the key of the job that runs in a checkpoint directory.
+
+Commands such as ``procguard drain --checkpoint-dir`` use this, and pass the directory's path or URL as
+``name``. The directory holds the *lease*: numbered records with the address of the lighthouse (the job's
+coordination server). In a job with several nodes, the hosting node keeps renewing the lease. If that node is
+lost, another one *takes over* with a new address.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,10 @@ class JobExited(LighthouseError):
 
 
 def operator_target(name: str, timeout_s: float) -> Target:
-    """Raises ``UsageError`` or ``LighthouseUnreachable`` unless the directory's job can be commanded."""
+    """Return the address and the key with which to send commands to the directory's job.
+
+    Raises ``UsageError`` or ``LighthouseUnreachable`` unless the directory's job can be commanded.
+    """
     directory = locate(name)
     record = find_lease(directory)
     if not record.key:
@@ -48,7 +57,8 @@ def operator_target(name: str, timeout_s: float) -> Target:
     target = Target(parse_address(record.address), ORIGIN, keys)
     if not is_renewed and record.host != socket.gethostname():
         raise UsageError(f"the job in {name!r} has one node, so run this command there, on {record.host}")
-    return await_lighthouse(name, target, timeout_s)[0]
+    target, _ = await_lighthouse(name, target, timeout_s)
+    return target
 
 
 def await_lighthouse(name: str, target: Target, timeout_s: float) -> tuple[Target, Snapshot]:
@@ -77,7 +87,10 @@ def follow(name: str, target: Target) -> Target:
 
 
 def _is_original(directory: Location, record: LeaseRecord, timeout_s: float, *, is_renewed: bool) -> bool:
-    """A copy has the lease and the key too, but a command for it must not stop the original's job."""
+    """Return whether the running job uses this very directory, rather than one that it was copied from.
+
+    A copy has the lease and the key too, but a command for it must not stop the original's job.
+    """
     if isinstance(directory, BucketUrl):
         if not is_renewed:
             return True

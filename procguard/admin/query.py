@@ -62,8 +62,9 @@ class Observer:
     def __init__(self, transport: MemberTransport, reconnect_s: float = 3.0) -> None:
         self.transport = transport
         self._reconnect_s = reconnect_s
-        self.unanswered_since = self._reconnect_at = inf
-        """``unanswered_since`` is when the oldest unanswered request was sent, in monotonic seconds."""
+        self._reconnect_at = inf
+        self.unanswered_since = inf
+        """When the oldest unanswered request was sent, in monotonic seconds."""
 
     def send(self, message: Message) -> None:
         """Send a request without blocking."""
@@ -79,7 +80,8 @@ class Observer:
         """Return the responses that have arrived, oldest first, without blocking."""
         responses = [reply for reply in map(read, self.transport.receive(FRAMES_MAX)) if reply is not None]
         if responses:
-            self.unanswered_since = self._reconnect_at = inf
+            self.unanswered_since = inf
+            self._reconnect_at = inf
         return responses
 
     def request(self, message: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T | None:
@@ -100,7 +102,8 @@ class Observer:
 
 
 def read_snapshot(frame: bytes) -> Snapshot | None:
-    return message if isinstance(message := try_decode(frame), Snapshot) else None
+    message = try_decode(frame)
+    return message if isinstance(message, Snapshot) else None
 
 
 def find(flag: str | None, keys: str | None = None) -> Target:

@@ -16,7 +16,10 @@ BYTES_MAX = 4096
 
 
 def request_file(subdirectory: str, token: str) -> str:
-    """The token is hashed, because one from a damaged record could name another path."""
+    """Return the path of the file that requests a stop from the launcher with this ``token``.
+
+    The token is hashed, because one from a damaged record could name another path.
+    """
     return f"{subdirectory}/stop-{sha256(token.encode()).hexdigest()[:32]}"
 
 

@@ -16,7 +16,10 @@ HostPort = tuple[str, int]
 
 VARIABLE = "PROCGUARD_LIGHTHOUSE_FILE"
 CHECK_INTERVAL_S = 0.25
-"""Must be well below the time for which a successor waits for replicas to reconnect."""
+"""How often a connection rereads the file.
+
+Must be well below the time for which a successor waits for replicas to reconnect.
+"""
 
 
 def encode_addresses(addresses: Iterable[HostPort]) -> bytes:
@@ -48,8 +51,10 @@ class AddressFollower:
         """Update ``address``, and return whether it has changed."""
         if (now := time.monotonic()) < self._check_at:
             return False
-        self._check_at, before = now + CHECK_INTERVAL_S, self.address
-        self.address = (_read(self._path) or [before])[-1]
+        self._check_at = now + CHECK_INTERVAL_S
+        before = self.address
+        if known := _read(self._path):
+            self.address = known[-1]
         return self.address != before
 
 

@@ -35,6 +35,7 @@ class ProgressChannel:
                     sender.sendto(PREFIX.encode() + line, self._path)
             elif self._pipe and report.state:  # earlier releases of procguard-run provide only a pipe
                 with open(os.open(self._pipe, os.O_RDWR | os.O_NONBLOCK), "wb", buffering=0) as pipe:
+                    # Add ``paused`` to the JSON object, because the encoder omits it if it is 0.
                     pipe.write(b'%s,"paused":%d}\n' % (line[:-1], report.paused))
         except OSError:
             return False

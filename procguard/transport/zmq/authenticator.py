@@ -23,6 +23,11 @@ ENDPOINT = "inproc://zeromq.zap.01"
 GUEST_DOMAIN = b"procguard-guests"
 """The ZAP domain of a socket that also accepts unlisted keys."""
 _REQUEST_PARTS = 7
+# Positions in a ZAP request, which begins with the version and the request ID.
+_DOMAIN = 2
+_ADDRESS = 3
+_MECHANISM = 5
+_PUBLIC_KEY = 6
 _NOBLOCK = int(zmq.NOBLOCK)
 
 
@@ -51,14 +56,14 @@ class Authenticator:
             for _ in range(count_max):
                 request = self.socket.recv_multipart(_NOBLOCK)
                 version, request_id = (*request, b"", b"")[:2]
-                asked = len(request) == _REQUEST_PARTS and request[5] == b"CURVE"
-                public = request[6].hex() if asked else ""
-                is_admitted = self._look_up(public) or (asked and request[2] == GUEST_DOMAIN)
+                is_curve = len(request) == _REQUEST_PARTS and request[_MECHANISM] == b"CURVE"
+                public = request[_PUBLIC_KEY].hex() if is_curve else ""
+                is_admitted = self._look_up(public) or (is_curve and request[_DOMAIN] == GUEST_DOMAIN)
                 status, text = (b"200", b"") if is_admitted else (b"400", b"key not listed")
                 user = public.encode() if is_admitted else b""
                 self.socket.send_multipart([version, request_id, status, text, user, b""], _NOBLOCK)
                 if not is_admitted:
-                    address = request[3].decode("ascii", "replace") if len(request) > 3 else "?"
+                    address = request[_ADDRESS].decode("ascii", "replace") if len(request) > _ADDRESS else "?"
                     refused.append(RefusedKey(fingerprint(public), address))
         return refused
 

@@ -54,6 +54,8 @@ def watch_handshakes(context: Context, server: Socket) -> Socket:
 
 
 class HandshakeTracker:
+    """Turns a server socket's monitor events into log messages about failed connections."""
+
     def __init__(self, port: int, notice_port: int, *, with_keys: bool = False) -> None:
         self._port = port
         self._notice_port = notice_port
@@ -128,12 +130,17 @@ class Access(Enum):
 
     UNKNOWN = auto()
     OPEN = auto()
+    """The server has no authentication."""
     JOB_KEY = auto()
+    """The server admits one job's key. With any other key, a client is a *guest* and may only read."""
     OTHER = auto()
 
 
 def probe_access(host: str, port: int) -> Access:
-    """The first probe has no key, so an open server logs no failed handshake."""
+    """Find out with trial handshakes which key a server requires.
+
+    The first probe has no key, so an open server logs no failed handshake.
+    """
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
         for address in sorted({str(info[4][0]) for info in found}, key=lambda address: ":" in address):

@@ -68,7 +68,8 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
     ]
     for identity in wanted:
         _check_name(identity.name)
-    twice = sorted({name for _, name in wanted if [n for _, n in wanted].count(name) > 1})
+    names = [identity.name for identity in wanted]
+    twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
         raise UsageError(f"{', '.join(twice)}: duplicate name; member and operator names must be unique")
     with _as_config_error(directory):
@@ -324,9 +325,10 @@ def read_allowed(path: Path) -> dict[str, KeyIdentity]:
                 f"{path}, line {number}: expected {MEMBER} or {OPERATOR}, a name, and a public key of 64 "
                 "hexadecimal digits"
             )
-        if words[2] in found:
+        role, name, public = words
+        if public in found:
             raise ConfigError(f"{path}, line {number}: duplicate key; remove this line")
-        found[words[2]] = KeyIdentity(words[0], words[1])
+        found[public] = KeyIdentity(role, name)
     return found
 
 
@@ -354,7 +356,8 @@ class AllowList:
             entries = read_allowed(self._path)
         except ConfigError as error:
             if isinstance(error, _Unreadable):
-                self._last_signature, self._last_error = (), str(error)  # retry the read on the next refresh
+                self._last_signature = ()  # retry the read on the next refresh
+                self._last_error = str(error)
                 if self._last_error == last_error:
                     return ""
             return f"Failed to reload the allow-list; keeping the previous one: {error}"
@@ -371,10 +374,10 @@ class AllowList:
 
     def _signature(self) -> tuple[int, ...]:
         try:
-            at = self._path.stat()
+            status = self._path.stat()
         except OSError as error:
             return (error.errno or 0,)
-        return at.st_ino, at.st_size, at.st_mtime_ns, at.st_mode
+        return status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode
 
 
 def _names_only_in(entries: dict[str, KeyIdentity], others: dict[str, KeyIdentity]) -> list[str]:

@@ -123,8 +123,9 @@ class ZmqLighthouseTransport:
             self.close()
             raise
         self._handshakes = HandshakeTracker(self.port, self.notice_port, with_keys=keys is not None)
-        self._shared: tuple[bytes, zmq.Frame] = b"", zmq.Frame()
-        """The last large payload that was sent, and the ``zmq.Frame`` that its recipients share."""
+        self._shared_payload = b""
+        """The last large payload that was sent. Its recipients share ``_shared_frame``."""
+        self._shared_frame = zmq.Frame()
         self._in_multipart = False
         self._notices_fd = self._notices.fileno()
         self._sources: deque[tuple[Socket | int, Callable[[list[Inbound], int], None]]] = deque(
@@ -235,10 +236,8 @@ class ZmqLighthouseTransport:
             count = count_open(self._wakeup_fd)
         except OSError:
             count = self._files_max
-        was_reported, self._descriptors_low = (
-            self._descriptors_low,
-            count >= FD_WARNING_FRACTION * self._files_max,
-        )
+        was_reported = self._descriptors_low
+        self._descriptors_low = count >= FD_WARNING_FRACTION * self._files_max
         if self._descriptors_low and not was_reported:
             arrived.append(DescriptorsLow(count, self._files_max))
 
@@ -251,6 +250,7 @@ class ZmqLighthouseTransport:
             self._check_allow_list(self._authenticator, arrived)
 
     def _read_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
+        """Read the XPUB sockets. A first byte of 1 marks a subscription, and one of 0 its end."""
         events: list[Inbound] = []
         add = events.append
         has_disconnect = False
@@ -301,9 +301,10 @@ class ZmqLighthouseTransport:
 
         Copying a 0.5 MB quorum message for each of 5,000 members would take gigabytes.
         """
-        if self._shared[0] is not frame:
-            self._shared = frame, zmq.Frame(frame, copy=True)
-        return self._shared[1]
+        if self._shared_payload is not frame:
+            self._shared_frame = zmq.Frame(frame, copy=True)
+            self._shared_payload = frame
+        return self._shared_frame
 
     def publish(self, frame: bytes) -> None:
         self._notices.publish(frame)

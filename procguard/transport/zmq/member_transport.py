@@ -1,4 +1,9 @@
-"""A member's side of the ZeroMQ transport, which ``lighthouse_transport`` describes."""
+"""A member's side of the ZeroMQ transport, which ``lighthouse_transport`` describes.
+
+A *member* is a client of the lighthouse (the quorum server), such as a trainer. ``base.MemberTransport``
+documents the methods. An XSUB socket subscribes by sending the byte 1 and a topic, and unsubscribes with the
+byte 0.
+"""
 
 from __future__ import annotations
 
@@ -130,7 +135,10 @@ class ZmqMemberTransport:
         self._replace_sockets(ipv6=self._ipv6 if is_known else not self._ipv6)
 
     def _move(self, host: str, port: int) -> None:
-        self._host, self._port, self._notice_port = host, port, self._notice_port and port + 1
+        self._host = host
+        self._port = port
+        if self._notice_port:
+            self._notice_port = port + 1
         self._replace_sockets(ipv6=":" in host)
 
     def _replace_sockets(self, *, ipv6: bool) -> None:

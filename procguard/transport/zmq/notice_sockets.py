@@ -37,7 +37,7 @@ class NoticeSockets:
     def __init__(self, context: Context, curve_options: Options | None) -> None:
         self._sockets = [open_socket(context, zmq.XPUB, XPUB, curve_options) for _ in range(SOCKETS_COUNT)]
         self._epoll = select.epoll()
-        self._by_fd = {int(one.get(zmq.FD)): one for one in self._sockets}
+        self._by_fd = {int(xpub.get(zmq.FD)): xpub for xpub in self._sockets}
         for fd in self._by_fd:
             self._epoll.register(fd, select.EPOLLIN)
         self._unread = dict(self._by_fd)
@@ -61,16 +61,16 @@ class NoticeSockets:
 
     def has_input(self) -> bool:
         while self._unread:
-            fd, one = next(iter(self._unread.items()))
-            if int(one.get(_EVENTS)) & _POLLIN:
+            fd, xpub = next(iter(self._unread.items()))
+            if int(xpub.get(_EVENTS)) & _POLLIN:
                 return True
             del self._unread[fd]
         return False
 
     def publish(self, frame: bytes) -> None:
         """Broadcast a frame. Subscribers receive it if it starts with one of their topics."""
-        for one in self._sockets:
-            one.send(frame, _NOBLOCK)
+        for xpub in self._sockets:
+            xpub.send(frame, _NOBLOCK)
         self._unread |= self._by_fd  # after a send, libzmq may not signal pending input to epoll
 
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
@@ -83,14 +83,14 @@ class NoticeSockets:
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]
         read_max = READ_BUDGET_FACTOR * count_max
-        for fd, one in list(self._unread.items()):
-            recv = one.recv
+        for fd, xpub in list(self._unread.items()):
+            recv = xpub.recv
             try:
                 while count_max > 0 and read_max > 0:
                     frame = recv(_NOBLOCK, False)
                     read_max -= 1
-                    in_parts = self._in_multipart.get(one, False)
-                    self._in_multipart[one] = frame.more
+                    in_parts = self._in_multipart.get(xpub, False)
+                    self._in_multipart[xpub] = frame.more
                     if self._track_subscription(frame.bytes):
                         count_max -= 1
                         yield frame, in_parts or frame.more
@@ -119,5 +119,5 @@ class NoticeSockets:
     def close(self) -> None:
         """Close the sockets. Pending frames are flushed for up to ``zmq.LINGER``."""
         self._epoll.close()
-        for one in self._sockets:
-            one.close()
+        for xpub in self._sockets:
+            xpub.close()

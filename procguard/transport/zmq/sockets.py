@@ -168,12 +168,12 @@ def bind_shared_port(servers: Sequence[Socket], reference: Socket, bind: str, po
             listening.append(_listen_shared(host, port))
             port = listening[0].getsockname()[1]
     except OSError as error:
-        for one in listening:
-            one.close()
+        for tcp_socket in listening:
+            tcp_socket.close()
         raise UsageError(_bind_error_message(error, bind, port, LIGHTHOUSE_BIND_HINTS)) from None
-    for server, one in zip(servers, listening, strict=True):
+    for server, tcp_socket in zip(servers, listening, strict=True):
         server.set(zmq.IPV6, int(":" in host))
-        server.set(zmq.USE_FD, one.detach())
+        server.set(zmq.USE_FD, tcp_socket.detach())
         server.bind(endpoint(host, port))
     return port
 
@@ -239,7 +239,10 @@ def _resolve_bind_address(bind: str) -> str:
         found = socket.getaddrinfo(bind.strip("[]"), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return bind
-    return str(min(found, key=lambda at: at[0] != socket.AF_INET)[4][0])
+    ipv4 = [address for family, _, _, _, address in found if family == socket.AF_INET]
+    addresses = ipv4 or [address for _, _, _, _, address in found]
+    host, *_ = addresses[0]
+    return str(host)
 
 
 def _bind_error_message(error: zmq.ZMQError | OSError, bind: str, port: int, advice: BindErrorHints) -> str:
