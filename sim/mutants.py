@@ -499,8 +499,8 @@ MUTANTS = (
     Mutant(
         "a duplicate notification is delivered twice",
         "client.step.fence:Fence.receive",
-        "news = (notice.replica_id, notice.incarnation) not in self._seen_notices",
-        "news = True",
+        "is_new = (notice.replica_id, notice.incarnation) not in self._seen_notices",
+        "is_new = True",
     ),
     Mutant(
         "a late abort hits the next quorum",
@@ -611,7 +611,7 @@ MUTANTS = (
     Mutant(
         "a quorum with a stopping member is reused",
         "lighthouse.quorum.requests:_is_reusable",
-        " or each.stops",
+        " or participant.stops",
         "",
         _groups_stop,
     ),
@@ -646,7 +646,7 @@ MUTANTS = (
     Mutant(
         "frequent join requests prevent estimating the step time",
         "lighthouse.quorum.standing:StandingQuorum.observe_step",
-        " and now - self._steps[1][0] >= OBSERVATION_WINDOW_S",
+        " and now - self._steps[1].first_seen_at >= OBSERVATION_WINDOW_S",
         "",
         _frequent_joins,
     ),
@@ -666,7 +666,7 @@ MUTANTS = (
     Mutant(
         "a quorum with a healing member is reused",
         "lighthouse.quorum.requests:_is_reusable",
-        " or each.step != step or each.committed_in != committed_in",
+        " or participant.step != step\n            or participant.committed_in != committed_in",
         "",
     ),
     Mutant(
@@ -742,7 +742,7 @@ MUTANTS = (
     Mutant(
         "a lighthouse has no fence against its successor",
         "lighthouse.node_list:NodeList.retire_if_replaceable",
-        "self.is_retired, self.lease_until = True, -inf",
+        "self.is_retired = True",
         "return False",
         partial(_holder_is_cut_off, 0.0),
     ),
@@ -756,7 +756,7 @@ MUTANTS = (
     Mutant(
         "the fence retires a lighthouse because of storage alone",
         "lighthouse.node_list:NodeList.retire_if_replaceable",
-        "now - each.heard_at >= SILENT_S and ",
+        "now - launcher.heard_at >= SILENT_S and ",
         "",
         _storage_hangs,
     ),
