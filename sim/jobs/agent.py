@@ -12,8 +12,9 @@ from math import inf
 from types import SimpleNamespace
 from typing import Any, cast
 
-from procguard.agent.group import machine
-from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind
+from procguard.agent.group import machine, messages
+from procguard.agent.group.machine import GroupMachine
+from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.hangs.detector import HangDetector
 from procguard.agent.link import GroupLink
@@ -141,7 +142,7 @@ class Agent:
     def receive_signal(self, number: int) -> None:
         def deliver() -> None:
             if self._handles_signals:
-                self._inbox.put(machine.Signaled(number))
+                self._inbox.put(messages.Signaled(number))
             else:
                 self.die(-number)
 
@@ -178,7 +179,7 @@ class Agent:
         self._task.sleep(self.cluster.random.uniform(0.1, 0.4))
         self._calls = RendezvousCalls(self._rendezvous(), _ALWAYS_READY, self._inbox.put, _NO_EVENTS)
         self._handles_signals = True
-        self._step(machine.Ready())
+        self._step(messages.Ready())
         while self._outcome is None:
             self._report()
             self._take(self._inbox.get())
@@ -220,16 +221,16 @@ class Agent:
         if self._outcome is None:
             self.link.report(self._round.number, self._steps.last_step)
 
-    def _take(self, event: machine.Event | Rank) -> None:
-        self._machine.observed = machine.Observed(
+    def _take(self, event: messages.Event | Rank) -> None:
+        self._machine.observed = messages.Observed(
             has_stepped=self._steps.last_step is not None, has_job_ended=self.link.has_job_ended
         )
         if isinstance(event, Rank):
             self._worker_exited(event)
-        elif isinstance(event, machine.Joined):
+        elif isinstance(event, messages.Joined):
             ranks = {worker.number: worker.group_rank for worker in self.workers}
             stalled = self._steps.begin_round(event.round.restart_count, ranks, list(ranks.values()))
-            self._step(machine.Joined(event.round, stalled))
+            self._step(messages.Joined(event.round, stalled))
         else:
             self._step(event)
 
@@ -240,27 +241,27 @@ class Agent:
         if code and self._machine.phase is machine.Phase.RUNNING:
             self._failure_code = code
         kind = ExitKind.ERROR if code else ExitKind.CLEAN
-        self._step(machine.WorkerExited(worker.local_rank, Exit(kind, cause.exit_code, text=str(cause))))
+        self._step(messages.WorkerExited(worker.local_rank, Exit(kind, cause.exit_code, text=str(cause))))
         self._check_stopped()
 
-    def _step(self, event: machine.Event) -> None:
+    def _step(self, event: messages.Event) -> None:
         for effect in self._machine.step(event):
             match effect:
-                case machine.Join():
+                case messages.Join():
                     self._calls.join()
-                case machine.StartWorkers():
+                case messages.StartWorkers():
                     self._start(effect.round)
-                case machine.StopWorkers():
+                case messages.StopWorkers():
                     self._stop(effect)
-                case machine.ReportFailure():
+                case messages.ReportFailure():
                     self._calls.report_failure(effect.text, effect.kind)
-                case machine.Leave():
+                case messages.Leave():
                     self._calls.leave(has_failed=effect.has_failed)
-                case machine.AwaitOthers():
+                case messages.AwaitOthers():
                     self._calls.await_others(inf)
-                case machine.Log():
+                case messages.Log():
                     self.cluster.line(f"{self.name}: {effect.text}")
-                case machine.End():
+                case messages.End():
                     self.cluster.line(f"{self.name}: {effect.outcome.ending.name} {effect.outcome.text}")
                     self._outcome = effect.outcome
 
@@ -272,7 +273,7 @@ class Agent:
         for worker in self.workers:
             self.cluster.invariants.rank_starts(worker)
 
-    def _stop(self, stop: machine.StopWorkers) -> None:
+    def _stop(self, stop: messages.StopWorkers) -> None:
         for worker in self.workers:
             if worker.is_alive:
                 self.cluster.invariants.terminates(worker, stop.reason)
@@ -290,7 +291,7 @@ class Agent:
         if self._is_stopping and not any(worker.is_alive for worker in self.workers):
             self._is_stopping = False
             self.cluster.clock.cancel(self._kill_alarm)
-            self._inbox.put(machine.WorkersStopped())
+            self._inbox.put(messages.WorkersStopped())
 
     def _raised(self, error: Exception) -> None:
         self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.group import machine
+from procguard.agent.group import machine, messages
 from procguard.agent.plan import JobPlan
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.process.exits import Exit, ExitKind
@@ -58,24 +58,24 @@ class Group:
 
     def running(self, **options):
         self.new(**options)
-        self.machine.step(machine.Ready())
-        self.machine.step(machine.Joined(self.attempt(1)))
+        self.machine.step(messages.Ready())
+        self.machine.step(messages.Joined(self.attempt(1)))
 
     def observe(self, **observed):
-        self.machine.observed = machine.Observed(**observed)
+        self.machine.observed = messages.Observed(**observed)
 
     def exited(self, local_rank, code=None, signal=None):
         kind = ExitKind.SIGNAL if signal else ExitKind.ERROR if code else ExitKind.CLEAN
         text = f"killed by {signal.name}" if signal else f"exit code {code}"
-        return machine.WorkerExited(local_rank, Exit(kind, code, signal and signal.name, text=text))
+        return messages.WorkerExited(local_rank, Exit(kind, code, signal and signal.name, text=text))
 
     def attempt(self, number, failures=None, **decision):
         round_ = Round(number, number - 1 if failures is None else failures, 0, (Node("a", "a", 2),), "a", 1)
         return round_._replace(decision=Decision(**decision) if decision else None)
 
     def effects(self, result):
-        if isinstance(result, machine.Event):
-            return [show(each) for each in self.machine.step(result) if not isinstance(each, machine.Log)]
+        if isinstance(result, messages.Event):
+            return [show(each) for each in self.machine.step(result) if not isinstance(each, messages.Log)]
         return [] if result is None else [show(result)]
 
 

@@ -1,4 +1,8 @@
-"""Runs the checks that need no other node, and keeps the readings from startup to compare them with."""
+"""Runs the checks that need no other node, and keeps the readings from startup to compare them with.
+
+``NodeChecks`` and ``procguard check-node`` call this module. Each reading comes from a subprocess, because a
+faulty driver can block or crash its caller. ``rules`` turns the readings into findings.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +28,16 @@ T = TypeVar("T")
 
 INFINIBAND_DIR = Path("/sys/class/infiniband")
 PORT_DOWN_S = 30.0
+"""How long a port must be down to fail the check. A link that flaps comes back within seconds."""
 PORT_POLL_S = 2.0
-"""A link that flaps comes back within seconds."""
 WHOLE_NODE = "this node"
 """The device of a finding about a check that could not run."""
 
 
 class Hardware:
-    """Without an NVIDIA driver or an InfiniBand adapter, the respective check starts no process.
+    """Checks this node's GPUs, its InfiniBand ports, and the results of matrix products.
+
+    Without an NVIDIA driver or an InfiniBand adapter, the respective check starts no process.
 
     Args:
         workers: see ``Selection``.
@@ -108,6 +114,7 @@ class Hardware:
         return list(rules.judge_gpus(self._gpus, gpus))
 
     def _run(self, program: str, result: type[T], *arguments: str) -> T:
+        """Run a module of this package in a subprocess, and decode its JSON result. Raises ``OSError``."""
         with TemporaryDirectory(prefix="procguard_check_", ignore_cleanup_errors=True) as directory:
             path = Path(directory, "result.json")
             command = sys.executable, "-m", f"procguard.agent.checks.{program}", str(path), *arguments

@@ -1,6 +1,8 @@
 """Decides when an agent runs the built-in checks, and whether its node then retires.
 
-The lighthouse compares the results across the whole job.
+``RendezvousCalls`` calls ``before_round`` before each rendezvous, and ``before_workers`` after it. To
+*retire* is to leave the job. The lighthouse compares the results across the whole job, so that a check that
+fails on most nodes retires none.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ REPEAT_S = 1.0
 
 
 class NodeChecks:
-    """Each method blocks, and returns why this node must leave the job, or an empty string.
+    """Runs the checks that are due between two attempts.
+
+    Each method blocks, and returns why this node must leave the job, or an empty string.
 
     Args:
         job: None if there are no other nodes to compare with.
@@ -69,7 +73,10 @@ class NodeChecks:
         self._skipped: set[str] = set()
 
     def before_round(self, *, has_failed: bool) -> str:
-        """``has_failed`` means that a worker on this node failed in the last round."""
+        """Check this node's own hardware.
+
+        ``has_failed`` means that a worker on this node failed in the last round.
+        """
         hardware = self._hardware
         findings = hardware.check_gpus()
         if self._job and not failures(findings):  # a single node needs no network
@@ -88,7 +95,9 @@ class NodeChecks:
 
     def before_workers(self, round_: Round) -> str:
         """Look for a bad link, if the same nodes keep failing. All nodes make this decision identically."""
-        last, self._round, rendezvous = self._round, round_, self._rendezvous
+        last = self._round
+        self._round = round_
+        rendezvous = self._rendezvous
         is_retry = last and last.nodes == round_.nodes and last.restart_count < round_.restart_count
         self._failed_rounds = self._failed_rounds + 1 if is_retry else 0
         is_due = self._failed_rounds >= UNEXPLAINED_FAILURES and len(round_.nodes) >= rules.RING_NODES_MIN
@@ -106,7 +115,8 @@ class NodeChecks:
         if own in culprits:
             partners = f"{nodes[own - 1].address} and {nodes[(own + 1) % len(nodes)].address}"
             detail = f"it fails with {partners}, which pass with other nodes"
-            return self._decide([Finding(rules.ALL_REDUCE, nodes[own].address, "failed", detail)], True)
+            finding = Finding(rules.ALL_REDUCE, nodes[own].address, "failed", detail)
+            return self._decide([finding], is_isolated=True)
         if ring:
             names = ", ".join(nodes[node].address for node in culprits)
             _log.warning("The all-reduces isolated %s", names or "no node")
@@ -116,6 +126,10 @@ class NodeChecks:
         return ""
 
     def _decide(self, failed: list[Finding], is_isolated: bool = False) -> str:
+        """Report the failed checks to the lighthouse. Return why this node must leave, if it must.
+
+        ``is_isolated`` means that the all-reduces have singled out this node, which needs no comparison.
+        """
         reason = clipped("; ".join(map(str, failed)))
         if job := self._job:
             checks = tuple(sorted({finding.check for finding in failed}))
@@ -141,6 +155,8 @@ class NodeChecks:
 
 
 class JobLink(NamedTuple):
+    """The way to the lighthouse that compares the checks of a job's nodes."""
+
     job_id: str
     nodes: int
     connect: Callable[[], MemberTransport]
@@ -165,7 +181,7 @@ class JobLink(NamedTuple):
 
 
 def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLink | None:
-    """Return None unless the job can have several nodes, and a lighthouse connects them."""
+    """Return the link to the job's lighthouse, or None if there is none or the job has only one node."""
     if link.job_nodes > 1:
         settings = TrainerSettings.read(link.environment)
 

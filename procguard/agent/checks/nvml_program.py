@@ -1,4 +1,7 @@
-"""``python -m ... OUTPUT``: writes what NVML reports about each GPU, as JSON."""
+"""``python -m ... OUTPUT``: writes what NVML reports about each GPU, as JSON.
+
+``Hardware`` runs this in a subprocess, because a faulty driver can block or crash its caller.
+"""
 
 from __future__ import annotations
 

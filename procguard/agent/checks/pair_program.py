@@ -58,7 +58,9 @@ def main(directory: Path, rank: int, address: str, timeout_s: float) -> None:
         thread.join(TICK_S)
     # Late ticks show that this process was starved or suspended, which says nothing about the network.
     is_blocked = thread.is_alive() and time.monotonic() - began_at < 1.5 * timeout_s
-    replace_file(directory / "status", (results or ["failed" if is_blocked else "unknown"])[0].encode())
+    fallback = "failed" if is_blocked else "unknown"
+    status = results[0] if results else fallback
+    replace_file(directory / "status", status.encode())
     time.sleep(LIFETIME_S)  # exiting could fail the other side
 
 

@@ -1,4 +1,9 @@
-"""Runs all-reduces between each node of a round and its two neighbors, all at the same time."""
+"""Runs all-reduces between each node of a round and its two neighbors, all at the same time.
+
+``NodeChecks`` uses this to find a node with a bad network link. The nodes form a ring, and each starts two
+``pair_program`` processes, one per neighbor. Each node keeps publishing their state through the rendezvous. A
+pair starts once both its sides are ready, and in the end every node has the results of the whole ring.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,8 @@ class _Side(NamedTuple):
 
 
 class _Note(NamedTuple):
+    """What a node publishes about its two programs."""
+
     round: int
     node: int
     sides: tuple[_Side, _Side]
@@ -47,19 +54,24 @@ def run_pairs(
     commands: CommandRunner,
     is_canceled: Callable[[], object],
 ) -> list[list[Status]]:
-    """Return the argument of ``rules.isolate``. It is empty if the round ends. Raises ``OSError``."""
+    """Return each node's results with the previous and the next node, or nothing if the round ends.
+
+    Raises ``OSError``.
+    """
     own = round_.group_rank
     size = len(round_.nodes)
     began_at = time.monotonic()
     notes: dict[int, tuple[_Side, _Side]] = {}
     with ExitStack() as stack:
-        programs = [_Program(rank, round_.nodes[own].address, commands, stack) for rank in (1, 0)]
+        with_previous = _Program(1, round_.nodes[own].address, commands, stack)
+        with_next = _Program(0, round_.nodes[own].address, commands, stack)
         while not (commands.is_stopped or is_canceled()):
-            note = _Note(round_.number, own, (programs[0].read(), programs[1].read()))
+            note = _Note(round_.number, own, (with_previous.read(), with_next.read()))
             notes[own] = note.sides
             for value in exchange("pairs", msgspec.json.encode(note)) or ():
                 with suppress(msgspec.DecodeError):
-                    if (other := msgspec.json.decode(value, type=resolved(_Note))).round == round_.number:
+                    other = msgspec.json.decode(value, type=resolved(_Note))
+                    if other.round == round_.number:
                         notes[other.node] = other.sides
             waited_s = time.monotonic() - began_at
             absent = _Side(status="unknown" if waited_s > JOIN_TIMEOUT_S else None)
@@ -67,13 +79,17 @@ def run_pairs(
             is_complete = all(side.status for sides in ring for side in sides)
             if is_complete or waited_s > STARTUP_TIMEOUT_S + REDUCE_TIMEOUT_S:
                 return [[side.status or "unknown" for side in sides] for sides in ring]
-            programs[0].follow(ring[own - 1][1], round_.nodes[own - 1].address)
-            programs[1].follow(ring[(own + 1) % size][0], round_.nodes[own].address)
+            _, previous_side = ring[own - 1]
+            next_side, _ = ring[(own + 1) % size]
+            with_previous.follow(previous_side, round_.nodes[own - 1].address)
+            with_next.follow(next_side, round_.nodes[own].address)
             commands.sleep(POLL_S)
     return []
 
 
 class _Program:
+    """A running ``pair_program``, and the files through which this node controls it."""
+
     def __init__(self, rank: int, address: str, commands: CommandRunner, stack: ExitStack) -> None:
         directory = stack.enter_context(
             TemporaryDirectory(prefix="procguard_pair_", ignore_cleanup_errors=True)

@@ -11,8 +11,8 @@ import torch
 
 SIZE = 2048
 INNER_SIZE = 256
-REPEATS = 2
 """Sums of 256 terms from -1 to 1 are exact in every floating-point format, in any order."""
+REPEATS = 2
 BLOCK = 128
 
 
@@ -28,7 +28,8 @@ def count_wrong(device: str) -> int | str:
         for dtype in (torch.float32,) if device == "cpu" else (torch.float32, torch.float16):
             first, second = (matrix.repeat(tiles, 1).to(device, dtype) for matrix in (left, right))
             for _ in range(REPEATS):
-                wrong += not torch.equal(torch.mm(first, second.T).cpu().float(), expected)
+                if not torch.equal(torch.mm(first, second.T).cpu().float(), expected):
+                    wrong += 1
     except (RuntimeError, AssertionError) as error:  # a build without CUDA raises AssertionError
         return wrong or str(error).partition("\n")[0]
     return wrong

@@ -24,7 +24,10 @@ TOLERANCE_MIB = 512
 
 
 class Readiness:
-    """``check`` is the health check's command line, or empty to skip it. Only ``stop`` is thread-safe."""
+    """Runs the checks that precede each rendezvous.
+
+    ``check`` is the health check's command line, or empty to skip it. Only ``stop`` is thread-safe.
+    """
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
         self._check = check
@@ -72,7 +75,8 @@ class GpuMemory:
     ) -> None:
         visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
         program = shutil.which(NVIDIA_SMI, path=environment.get("PATH"))
-        self._command = [program, *QUERY, *([f"--id={visible}"] if visible else [])] if program else []
+        selection = [f"--id={visible}"] if visible else []
+        self._command = [program, *QUERY, *selection] if program else []
         self._commands = commands
         self._clock = clock
         self._baseline_mib: dict[str, int] | None = None

@@ -29,6 +29,8 @@ Status = Literal["ok", "failed", "unknown"]
 
 
 class Finding(NamedTuple):
+    """The result of one check on one device. ``str`` describes it as a failure."""
+
     check: str
     device: str
     status: Status
@@ -146,7 +148,8 @@ def _judge_gpu(before: Gpu, gpu: Gpu) -> tuple[Status, str]:
     if action is None and errors is None:
         return "unknown", "the driver supports no health query for it"
     history = [f"{errors} earlier uncorrectable memory errors"] if errors else []
-    history += ["a row remapping has failed"] if gpu.has_failed_remap else []
+    if gpu.has_failed_remap:
+        history.append("a row remapping has failed")
     return "ok", "; ".join([gpu.model, *history])
 
 
@@ -165,11 +168,16 @@ def judge_ports(baseline: Mapping[str, str], ports: Mapping[str, str]) -> Iterat
 
 
 def judge_product(device: str, result: int | str) -> Finding:
-    """``result`` is the number of wrong products, or an error, which another process may have caused."""
+    """Judge a device by its matrix products.
+
+    ``result`` is the number of wrong products, or an error, which another process may have caused.
+    """
     if isinstance(result, str):
         return Finding(PRODUCT, device, "unknown", result)
-    status: Status = "failed" if result >= WRONG_PRODUCTS_MIN else "unknown" if result else "ok"
-    return Finding(PRODUCT, device, status, f"wrong results: {result}" if result else "exact")
+    if not result:
+        return Finding(PRODUCT, device, "ok", "exact")
+    status: Status = "failed" if result >= WRONG_PRODUCTS_MIN else "unknown"
+    return Finding(PRODUCT, device, status, f"wrong results: {result}")
 
 
 def isolate(ring: Sequence[Sequence[Status]]) -> list[int]:
@@ -179,6 +187,7 @@ def isolate(ring: Sequence[Sequence[Status]]) -> list[int]:
     """
 
     def link(first: int) -> set[Status]:
+        """Return what both ends report about the link from node ``first`` to the next node."""
         return {ring[first % len(ring)][1], ring[(first + 1) % len(ring)][0]}
 
     return [

@@ -1,5 +1,8 @@
 """Runs a lighthouse as a child of a launcher, for jobs that do not specify one.
 
+``PortPair`` reserves its ports, and ``EmbeddedLighthouse`` keeps its process running. The functions below
+them probe addresses. To *visit* a lighthouse is to request its owner and its job's settings without joining.
+
 Without a job key, any client that can reach the port can join the job, as with torchrun's store.
 """
 
@@ -39,7 +42,21 @@ POLL_S = 0.05
 WARN_OFF_TIMEOUT_S = 10.0
 PORT_ATTEMPTS_MAX = 1000
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
-_VISIT = NodeListRequest("visitor", "", "", "", "", Presence.VISITING, 0, False, None, None, "", False, 0.0)
+_VISIT = NodeListRequest(
+    token="visitor",
+    host="",
+    launch="",
+    command="",
+    job_id="",
+    presence=Presence.VISITING,
+    node_count=0,
+    is_rank_fixed=False,
+    rank=None,
+    grant=None,
+    directory="",
+    can_succeed=False,
+    silent_s=0.0,
+)
 
 
 class Locked(OSError):
@@ -98,9 +115,10 @@ class EmbeddedLighthouse:
         with ExitStack() as stack:
             try:
                 directory = TemporaryDirectory(prefix="procguard_lighthouse_", ignore_cleanup_errors=True)
-                log = stack.enter_context(Path(stack.enter_context(directory), "lighthouse.log").open("a+b"))
+                state_dir = Path(stack.enter_context(directory))
+                log = stack.enter_context((state_dir / "lighthouse.log").open("a+b"))
                 if after_epoch:
-                    EpochFile(Path(directory.name), after_epoch).close()
+                    EpochFile(state_dir, after_epoch).close()
                 self._helper = HelperProcess(
                     "procguard.lighthouse.cli",
                     *("--port", str(ports.port), "--bind", ports.bind, "--insecure", "--http-port", "0"),
@@ -168,7 +186,8 @@ def visit(
     """Find out whose lighthouse listens at ``address``. ``fields`` are those of a ``NodeListRequest``."""
 
     def read(frame: bytes) -> NodeListAnswer | None:
-        return message if isinstance(message := try_decode(frame), NodeListAnswer) else None
+        message = try_decode(frame)
+        return message if isinstance(message, NodeListAnswer) else None
 
     return _request(address, _VISIT._replace(**fields), read, timeout_s, keys)  # type: ignore[arg-type]
 
@@ -207,12 +226,15 @@ def _is_ipv6_only(host: str) -> bool:
 
 def can_bind(host: str, port: int = 0) -> bool:
     """Return whether ``host`` is this host, and ``port`` is free on it."""
-    for address in sorted(resolve(host), key=lambda address: ":" in address)[:1]:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        with suppress(OSError, OverflowError), socket.socket(family) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((address, port))
-            return True
+    addresses = resolve(host)
+    if not addresses:
+        return False
+    address = min(addresses, key=lambda address: ":" in address)  # prefers IPv4
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with suppress(OSError, OverflowError), socket.socket(family) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((address, port))
+        return True
     return False
 
 

@@ -55,18 +55,18 @@ def resolve(plan: JobPlan, *, has_credentials: bool = False) -> Route:
 
     Configured lighthouse credentials (``has_credentials``) are a hint that the lighthouse is external.
     """
-    least = plan.min_nodes
-    most = plan.max_nodes
-    if most > 1 and plan.checkpoint_dir and not (plan.rdzv_endpoint or plan.master_addr):
+    min_nodes = plan.min_nodes
+    max_nodes = plan.max_nodes
+    if max_nodes > 1 and plan.checkpoint_dir and not (plan.rdzv_endpoint or plan.master_addr):
         return Route(Mode.DIRECTORY, port=plan.master_port or 0)
     if plan.rdzv_backend == "c10d":
         host, port = split(plan.rdzv_endpoint or "localhost", C10D_PORT)
-        if most == 1 or (port == 0 and least == 1):
+        if max_nodes == 1 or (port == 0 and min_nodes == 1):
             return Route(Mode.SINGLE, plan.local_addr or LOOPBACK)
         route = Route(Mode.ELECTED, host, port)
     elif not plan.rdzv_endpoint:
         host = (plan.master_addr or "").strip("[]")
-        if most == 1:
+        if max_nodes == 1:
             local = plan.local_addr if plan.master_port is None else None
             return Route(Mode.SINGLE, host or local or LOOPBACK, plan.master_port or 0)
         route = Route(
@@ -78,14 +78,14 @@ def resolve(plan: JobPlan, *, has_credentials: bool = False) -> Route:
         host, port = split(plan.rdzv_endpoint, LIGHTHOUSE_PORT)
         if plan.rdzv_backend != "static":
             return Route(Mode.TORCH, host, port)
-        has_no_rank = most > 1 and plan.node_rank is None
+        has_no_rank = max_nodes > 1 and plan.node_rank is None
         if (
             port
             and may_use_external_lighthouse(plan)
-            and (has_credentials or has_no_rank or least < most or port == LIGHTHOUSE_PORT)
+            and (has_credentials or has_no_rank or min_nodes < max_nodes or port == LIGHTHOUSE_PORT)
         ):
             return Route(Mode.EXTERNAL)
-        if most == 1:
+        if max_nodes == 1:
             return Route(Mode.SINGLE, host, port)
         route = Route(Mode.STATIC, host, port)
     if not route.port:

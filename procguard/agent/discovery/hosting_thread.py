@@ -2,6 +2,10 @@
 
 Storage and the lighthouse's process each have their own thread, so that neither a hung disk nor a slow start
 delays the messages to the lighthouse.
+
+The machine decides which launcher hosts the job's lighthouse, through a *lease* in the checkpoint directory.
+This node's other processes learn the result from files in a temporary directory: the lighthouse's address,
+the job key, and a marker that allows them to train.
 """
 
 from __future__ import annotations
@@ -11,21 +15,24 @@ import os
 import select
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from procguard.admin.query import Observer
 from procguard.admin.stop_requests import request_file
-from procguard.agent.discovery import hosting
+from procguard.agent.discovery import hosting, hosting_types
+from procguard.agent.discovery.directory_report import ReportedDirectory, set_variable
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
-from procguard.agent.discovery.hosting import Hosting, Settings, without_command
+from procguard.agent.discovery.hosting import Hosting, without_command
+from procguard.agent.discovery.hosting_types import Settings
 from procguard.agent.plan import digest
 from procguard.agent.status.stop_listener import StopListener, log_stop_request, terminate_launcher
 from procguard.client.lease_key import LeaseKey
@@ -74,6 +81,11 @@ _OUTCOMES: dict[JobOutcome, Outcome] = {
 }
 
 
+class _Connection(NamedTuple):
+    observer: Observer
+    used_at: float
+
+
 class HostingThread:
     """Keeps this process and its children connected to the job's lighthouse until ``close``.
 
@@ -111,18 +123,18 @@ class HostingThread:
         self._stack = ExitStack()
         fixed_address = settings.fixed_address
         self._host = local_addr or reachable_address(fixed_address.host if fixed_address else None)
-        # On node 0's host, leave its port to a launcher that replaces it.
-        self._first_port = (
-            fixed_address.port + 2 * can_bind(fixed_address.host) if fixed_address else first_port
-        )
+        self._first_port = fixed_address.port if fixed_address else first_port
+        if fixed_address and can_bind(fixed_address.host):
+            self._first_port += 2  # on node 0's host, leave its two ports to a launcher that replaces it
         self._ports = lighthouse.ports if lighthouse else None
         # With a fixed address, the nodes need not share the directory, and so cannot get a key from it.
         self._key = LeaseKey(lighthouse.keys if lighthouse else None, is_final=fixed_address is not None)
         self._connected_with = self._key.keys
-        self._is_stop_requested = self._has_key_file = False
+        self._is_stop_requested = False
+        self._has_key_file = False
         self._stop_at = inf
         self._addresses: list[Address] = []
-        self._connections: dict[Address, tuple[Observer, float]] = {}
+        self._connections: dict[Address, _Connection] = {}
         self._is_closed = False
         self._reserved_in: Location | None = None
         self._inbox: SimpleQueue[Callable[[float], None]] = SimpleQueue()
@@ -136,7 +148,7 @@ class HostingThread:
             self._report.with_suffix(READY_SUFFIX).touch()
         else:
             self._stack.enter_context(set_variable(address_file.VARIABLE, str(self._address_file)))
-        named = _Directory(directory, self._report)
+        named = ReportedDirectory(directory, self._report)
         self.recorder = Recorder(
             lambda: named.read() or (self.state.answer.directory if self.state.answer else ""),
             lambda: self.state.is_serving,
@@ -205,7 +217,8 @@ class HostingThread:
         try:
             self.recorder.finish(_OUTCOMES.get(self.state.outcome.outcome) if self.state.outcome else None)
             self._post(partial(self.state.leave, presence))
-            linger_s = max(linger_s, LINGER_S * self._is_stop_requested)
+            if self._is_stop_requested:
+                linger_s = max(linger_s, LINGER_S)
             deadline = time.monotonic() + (linger_s if self.state.is_serving else 0.0)
             while time.monotonic() < deadline:
                 time.sleep(POLL_S)
@@ -224,6 +237,7 @@ class HostingThread:
             self._stack.close()
 
     def _post(self, event: Callable[[float], None]) -> None:
+        """Queue a method of the machine, which the loop calls with the current time."""
         self._inbox.put(event)
         self._wakeup.wake()
 
@@ -244,20 +258,25 @@ class HostingThread:
             for address, (observer, _) in self._connections.items():
                 # Let the last request reach a lighthouse that is answering.
                 is_answering = time.monotonic() - observer.unanswered_since < hosting.ASK_S
-                (observer.transport if is_answering and address == self.state.address else observer).close()
+                if is_answering and address == self.state.address:
+                    observer.transport.close()
+                else:
+                    observer.close()
 
     def _turn(self, now: float) -> None:
+        """Pass all new input to the machine, perform its effects, and publish its state."""
         self._handle_events(now)
         if (keys := self._key.keys) is not self._connected_with:
             self._connected_with = keys
             while self._connections:
-                self._connections.popitem()[1][0].close()
+                _, connection = self._connections.popitem()
+                connection.observer.close()
         for address, (observer, used_at) in list(self._connections.items()):
             for message in observer.receive(try_decode):
                 if isinstance(message, NodeListAnswer):
                     self.state.receive(address, message, now)
             if now - used_at > UNUSED_S:
-                self._connections.pop(address)[0].close()
+                self._connections.pop(address).observer.close()
         self._key.is_final |= self.state.has_joined
         self._obey_stop_request(now)
         with suppress(OSError):
@@ -288,7 +307,7 @@ class HostingThread:
         fds = (self._wakeup.fileno(),)
         timeout_s = self.state.interval_s
         if (address := self.state.address) is not None and address in self._connections:
-            self._connections[address][0].transport.wait(timeout_s, fds)
+            self._connections[address].observer.transport.wait(timeout_s, fds)
         else:
             poller = select.poll()
             poller.register(fds[0], select.POLLIN)
@@ -314,14 +333,14 @@ class HostingThread:
         if not ready.exists() and self.state.may_train(now):
             ready.touch()
 
-    def _perform(self, effect: hosting.Effect, now: float) -> None:
-        if isinstance(effect, hosting.Send):
+    def _perform(self, effect: hosting_types.Effect, now: float) -> None:
+        if isinstance(effect, hosting_types.Send):
             self._send(effect.address, effect.message, now)
-        elif isinstance(effect, hosting.Log):
+        elif isinstance(effect, hosting_types.Log):
             _log.warning("%s", printable(effect.text))
         elif self._is_closed:
             return
-        elif isinstance(effect, hosting.AccessLease):
+        elif isinstance(effect, hosting_types.AccessLease):
             self._storage.call(partial(self._access, effect))
         else:
             if effect.problem and self.node_count:  # other jobs keep training without a lighthouse
@@ -330,20 +349,21 @@ class HostingThread:
 
     def _send(self, address: Address, message: Message, now: float) -> None:
         if address in self._connections:
-            observer = self._connections[address][0]
+            observer = self._connections[address].observer
         else:
             observer = Observer(
                 ZmqMemberTransport(address.host, address.port, self._connected_with, follows_moves=False),
                 RECONNECT_S,
             )
-        self._connections[address] = observer, now
+        self._connections[address] = _Connection(observer, now)
         if isinstance(message, NodeListRequest):
             message = message._replace(stop_request=self._stop_listener.request)
         observer.send(message)
 
     # --- blocking effects
 
-    def _access(self, effect: hosting.AccessLease) -> None:
+    def _access(self, effect: hosting_types.AccessLease) -> None:
+        """Read or append a lease record, and post the result. Runs on the storage thread."""
         record = effect.record
         try:
             directory = locate(effect.directory)
@@ -392,42 +412,3 @@ class HostingThread:
         except ProcGuardError as error:
             self.lighthouse = None
             self._post(partial(self.state.lighthouse_failed, str(error)))
-
-
-class _Directory:
-    """The checkpoint directory that the workers have named in ``report``, or else that of the launcher."""
-
-    def __init__(self, default: str, report: Path) -> None:
-        self._directory = default
-        self._report = report
-
-    def read(self) -> str:
-        with suppress(OSError):
-            self._directory = os.fsdecode(self._report.read_bytes())
-        return self._directory
-
-
-@contextmanager
-def recording(directory: str, is_writer: Callable[[], bool]) -> Iterator[Recorder]:
-    """Yield a recorder for the workers that are started within this context."""
-    with ExitStack() as stack:
-        if not isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
-            files = TemporaryDirectory(prefix="procguard_report_", ignore_cleanup_errors=True)
-            report = Path(stack.enter_context(files), "directory")
-            report.with_suffix(READY_SUFFIX).touch()
-            stack.enter_context(set_variable(DIRECTORY_REPORT.name, str(report)))
-        yield stack.enter_context(closing(Recorder(_Directory(directory, report).read, is_writer)))
-
-
-@contextmanager
-def set_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable for the processes that are started within this context."""
-    before = os.environ.get(name)
-    os.environ[name] = value
-    try:
-        yield
-    finally:
-        if before is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = before

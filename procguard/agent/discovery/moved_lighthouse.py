@@ -1,4 +1,9 @@
-"""Finds out from the checkpoint directory whether a job has left the address on its command line."""
+"""Finds out from the checkpoint directory whether a job has left the address on its command line.
+
+If the node at that address is lost, another node hosts the lighthouse, and writes its own address to the
+*lease* in the directory. ``rendezvous`` checks for this, so that a node that arrives later does not keep
+waiting at the old address.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +22,16 @@ from procguard.snapshots.storage.locations import locate
 from procguard.system.threads import start_thread
 from procguard.wire.lease_record import LeaseRecord
 
-READ_TIMEOUT_S = VISIT_TIMEOUT_S = 1.0
+READ_TIMEOUT_S = 1.0
+VISIT_TIMEOUT_S = 1.0
 TAKEOVER_S = 2 * LAPSED_S
 
 
 class MovedLighthouse:
-    """``first_addresses`` are those at which the first node may have started the lighthouse of ``launch``."""
+    """Looks for a lighthouse of this job at the address in the lease.
+
+    ``first_addresses`` are those at which the first node may have started the lighthouse of ``launch``.
+    """
 
     def __init__(
         self, directory: str, launch: str, job_id: str, first_addresses: Collection[Address]

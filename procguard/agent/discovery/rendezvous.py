@@ -2,6 +2,10 @@
 
 An *external* lighthouse is started separately from the job. Without one, a node of the job starts an
 *embedded* lighthouse. The *endpoint* is the value of ``--rdzv-endpoint``.
+
+The launcher calls ``choose_route``, and then enters ``join_job``. A *fixed address* is one that follows from
+the command line, where the job's first lighthouse listens. Without one, the nodes meet in the checkpoint
+directory. In both cases, a ``HostingThread`` then follows the lighthouse if it moves to another node.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from procguard.adapters.torchelastic.parameters import (
@@ -34,8 +38,9 @@ from procguard.agent.discovery.embedded_lighthouse import (
     visit,
 )
 from procguard.agent.discovery.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Route
-from procguard.agent.discovery.hosting import CONFLICT_S, DEPENDS_ON_NODE_0, Settings
+from procguard.agent.discovery.hosting import CONFLICT_S, DEPENDS_ON_NODE_0
 from procguard.agent.discovery.hosting_thread import OPEN_TO_ALL, HostingThread
+from procguard.agent.discovery.hosting_types import Settings
 from procguard.agent.discovery.moved_lighthouse import MovedLighthouse
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan, describe_launch, digest
@@ -58,6 +63,16 @@ LOG_INTERVAL_S = 10.0
 ZMQ_GREETING = b"\xff"
 
 
+class _FixedLighthouse(NamedTuple):
+    """The result of looking for a lighthouse at the job's fixed address."""
+
+    port: int
+    started: EmbeddedLighthouse | None = None
+    """The lighthouse, if this node has started it."""
+    is_shared: bool = False
+    """Whether it belongs to another job."""
+
+
 def choose_route(plan: JobPlan, environment: Mapping[str, str]) -> Route:
     """Choose the rendezvous mode. If a lighthouse is already listening at the endpoint, use it.
 
@@ -78,8 +93,8 @@ def choose_route(plan: JobPlan, environment: Mapping[str, str]) -> Route:
         return Route(Mode.EXTERNAL)
     if plan.rdzv_backend != "static" or not endpoints.may_use_external_lighthouse(plan):
         return route
-    found = _parameters(plan, plan.rdzv_endpoint, route, environment)
-    timeout_s = found.join_timeout_s if plan.node_rank else found.connect_timeout_s
+    parameters = _parameters(plan, plan.rdzv_endpoint, route, environment)
+    timeout_s = parameters.join_timeout_s if plan.node_rank else parameters.connect_timeout_s
     moved = _moved_lighthouse(plan, route, _launch(plan, route, environment))
     for waited_s in _attempts(f"a lighthouse or node 0 at {plan.rdzv_endpoint}", timeout_s):
         if moved.is_serving():
@@ -105,14 +120,16 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
     """
     is_shared = route.mode is Mode.EXTERNAL
     environment = link.environment
-    found = _parameters(plan, plan.rdzv_endpoint or route.host or plan.checkpoint_dir, route, environment)
+    parameters = _parameters(
+        plan, plan.rdzv_endpoint or route.host or plan.checkpoint_dir, route, environment
+    )
     with ExitStack() as stack:
         address = plan.local_addr
         run_id = plan.run_id or DEFAULT_RUN_ID
         fixed_address = None
         hosting = None
         if not is_shared:
-            hosting, fixed_address = _find_or_host(plan, route, found.join_timeout_s, link, stack)
+            hosting, fixed_address = _find_or_host(plan, route, parameters.join_timeout_s, link, stack)
             lighthouse = hosting.wait_until_joined() if hosting else fixed_address
             if hosting and hosting.is_open_to_network:
                 link.console.remark(OPEN_TO_ALL)
@@ -120,23 +137,23 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             if route.mode is Mode.DIRECTORY and hosting:
                 source = "--checkpoint-dir"
                 run_id = plan.run_id or hosting.state.job
-            found = found._replace(lighthouse=str(lighthouse), lighthouse_source=source)
+            parameters = parameters._replace(lighthouse=str(lighthouse), lighthouse_source=source)
             # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name
             # here, because the result may be a loopback address, which other nodes cannot reach.
             if not address and route.host and can_bind(route.host):
                 address = route.host
         rendezvous = connect(
-            found.lighthouse,
+            parameters.lighthouse,
             run_id,
-            found.limits._replace(max_restarts=plan.total_restarts),
-            lighthouse_source=found.lighthouse_source,
+            parameters.limits._replace(max_restarts=plan.total_restarts),
+            lighthouse_source=parameters.lighthouse_source,
             local_world_size=plan.nproc_per_node,
             address=address,
-            node_rank=found.node_rank,
+            node_rank=parameters.node_rank,
             master_port=route.port if route.mode in (Mode.STATIC, Mode.DIRECTORY) else 0,
-            join_timeout_s=found.join_timeout_s,
-            connect_timeout_s=found.connect_timeout_s,
-            keep_alive_s=found.keep_alive_s,
+            join_timeout_s=parameters.join_timeout_s,
+            connect_timeout_s=parameters.connect_timeout_s,
+            keep_alive_s=parameters.keep_alive_s,
             has_default_keep_alive=not plan.rdzv_configs.keys()
             & {"keep_alive_interval", "keep_alive_max_attempt"},
             launcher=hosting.state.token if hosting else "",
@@ -150,7 +167,7 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         )
         stack.callback(rendezvous.leave)
         link.console.lighthouse = Contact(
-            parse_address(found.lighthouse), rendezvous.connect, JOB_PREFIX + run_id, is_shared
+            parse_address(parameters.lighthouse), rendezvous.connect, JOB_PREFIX + run_id, is_shared
         )
         if hosting is not None:
             hosting.on_error = rendezvous.expel
@@ -162,9 +179,9 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
             if is_shared:
                 raise
             raise LighthouseUnreachable(
-                f"the node that hosts the job's lighthouse at {found.lighthouse} exited or is unreachable. "
-                "Restart procguard-run on all nodes. Another node can take over only if all nodes share a "
-                "checkpoint directory."
+                f"the node that hosts the job's lighthouse at {parameters.lighthouse} exited or is "
+                "unreachable. Restart procguard-run on all nodes. Another node can take over only if all "
+                "nodes share a checkpoint directory."
             ) from None
 
 
@@ -179,12 +196,12 @@ def _find_or_host(
     master = Address(route.host, route.port) if route.host else None
     rank = (plan.node_rank or 0) if route.mode is Mode.STATIC else None
     settings = Settings(
-        uuid4().hex,
-        socket.gethostname(),
-        _launch(plan, route, link.environment),
-        digest([os.getcwd(), plan.checkpoint_dir, *plan.command]),
-        JOB_PREFIX,
-        plan.run_id or (DEFAULT_RUN_ID if master else ""),
+        token=uuid4().hex,
+        host=socket.gethostname(),
+        launch=_launch(plan, route, link.environment),
+        command=digest([os.getcwd(), plan.checkpoint_dir, *plan.command]),
+        job_prefix=JOB_PREFIX,
+        job_id=plan.run_id or (DEFAULT_RUN_ID if master else ""),
         node_count=0,
         rank=rank,
         timeout_s=timeout_s,
@@ -218,8 +235,8 @@ def _find_or_host(
 
 def _find_at_fixed_address(
     plan: JobPlan, route: Route, settings: Settings, stack: ExitStack
-) -> tuple[int, EmbeddedLighthouse | None, bool]:
-    """Return the port, the lighthouse if this node has started it, and whether it is another job's."""
+) -> _FixedLighthouse:
+    """Poll the job's ports until its lighthouse answers, or start it if this node should host it."""
     ports = _ports(plan, route)
     target = f"the job's lighthouse on {route.host}, port {' or '.join(map(str, ports))}"
     attempts = _attempts(target, settings.timeout_s)
@@ -230,7 +247,7 @@ def _find_at_fixed_address(
     has_address = _should_host(plan, route) and can_bind(route.host)
     while True:
         if not has_address and moved.is_serving():
-            return ports[0], None, False  # ``hosting`` follows the lease
+            return _FixedLighthouse(ports[0])  # ``hosting`` follows the lease
         is_taken = False
         for port in [port for port in ports if _is_lighthouse(route.host, port)]:
             address = Address(route.host, port)
@@ -246,19 +263,19 @@ def _find_at_fixed_address(
                 is_taken |= answer is not None and answer.present > 0 and answer.outcome is None
             elif (answer := visit(address, VISIT_TIMEOUT_S, job_id=job_id)) is None:
                 if accepts_nodes(route.host, port, job_id):  # an earlier release, or merely slow
-                    return port, None, False
+                    return _FixedLighthouse(port)
             elif answer.outcome is None and answer.launch == settings.launch:
-                return port, None, False
+                return _FixedLighthouse(port)
             # As in torchrun, jobs with IDs of their own may share a c10d endpoint.
             elif (
                 route.mode is Mode.ELECTED and _given_run_id(plan) and accepts_nodes(route.host, port, job_id)
             ):
-                return port, None, True
+                return _FixedLighthouse(port, is_shared=True)
         if _should_host(plan, route) and not moved.may_appear():
             with suppress(Locked):
                 stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
                 lighthouse = _start_lighthouse(route.host, ports, settings)
-                return lighthouse.ports.port, lighthouse, False
+                return _FixedLighthouse(lighthouse.ports.port, started=lighthouse)
             if is_taken or (settings.rank == 0 and waited_s > CONFLICT_S):
                 raise UsageError(
                     f"port {route.port} of {route.host} is in use by another job, or by another node with "
@@ -268,6 +285,7 @@ def _find_at_fixed_address(
 
 
 def _launch(plan: JobPlan, route: Route, environment: Mapping[str, str]) -> str:
+    """Return the description by which the launchers of one job recognize each other."""
     launch_id = TrainerSettings.read(environment).launch_id or ""
     master = Address(route.host, route.port) if route.host else None
     return describe_launch(
@@ -292,6 +310,7 @@ def _given_run_id(plan: JobPlan) -> str:
 
 
 def _parameters(plan: JobPlan, endpoint: str, route: Route, environment: Mapping[str, str]) -> Parameters:
+    """Parse ``--rdzv-conf``, together with the node rank that the route implies."""
     conf: dict[str, Any] = {
         key: plan.rdzv_configs[key] for key in plan.rdzv_configs.keys() - {"lighthouse_port", "rank"}
     }
@@ -309,6 +328,7 @@ def _parameters(plan: JobPlan, endpoint: str, route: Route, environment: Mapping
 
 
 def _ports(plan: JobPlan, route: Route) -> tuple[int, ...]:
+    """Return the ports on which the embedded lighthouse may listen, in order of preference."""
     if "lighthouse_port" not in plan.rdzv_configs:
         return endpoints.lighthouse_ports(route.port)
     text = str(plan.rdzv_configs["lighthouse_port"])
@@ -367,7 +387,8 @@ def _is_lighthouse(host: str, port: int) -> bool:
 
 def _attempts(target: str, timeout_s: float) -> Iterator[float]:
     """Yield the elapsed seconds once per retry. Raises ``LighthouseUnreachable`` on timeout."""
-    began_at = logged_at = time.monotonic()
+    began_at = time.monotonic()
+    logged_at = began_at
     while (now := time.monotonic()) < began_at + timeout_s:
         if now - logged_at >= LOG_INTERVAL_S:
             logged_at = now

@@ -1,4 +1,8 @@
-"""Connects a job with ``--replicas`` to its embedded lighthouse, which node 0 starts if it has an address."""
+"""Connects a job with ``--replicas`` to its embedded lighthouse, which node 0 starts if it has an address.
+
+``node.launcher`` calls this module. The *lease* is the record in the checkpoint directory that names the
+lighthouse's host, and finally the job's outcome.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,9 @@ from procguard.agent.discovery.embedded_lighthouse import (
     bind_address,
     warn_off,
 )
-from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings, without_command
+from procguard.agent.discovery.hosting import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, without_command
 from procguard.agent.discovery.hosting_thread import HostingThread
+from procguard.agent.discovery.hosting_types import Settings
 from procguard.agent.plan import JobPlan, describe_launch, digest
 from procguard.client.lease_key import single_node_key
 from procguard.client.options import DEFAULT_JOB
@@ -85,17 +90,17 @@ def _settings(plan: JobPlan) -> Settings:
     launch_id = plan.launch_id if nodes == 1 else plan.given_launch_id
     options = f"--replicas {plan.replicas} --nnodes {nodes}"
     return Settings(
-        uuid4().hex,
-        socket.gethostname(),
-        describe_launch(
+        token=uuid4().hex,
+        host=socket.gethostname(),
+        launch=describe_launch(
             options, job_id, launch_id, address, plan.script, directory, has_arguments=len(plan.script) != 1
         ),
-        digest([os.getcwd(), directory, *plan.script]),
-        "",
-        plan.run_id,
-        nodes,
-        plan.node_rank,
-        address,
+        command=digest([os.getcwd(), directory, *plan.script]),
+        job_prefix="",
+        job_id=plan.run_id,
+        node_count=nodes,
+        rank=plan.node_rank,
+        fixed_address=address,
         is_alone=nodes == 1,
         unnamed_nodes=nodes if address and not (job_id or launch_id) else 0,
     )
@@ -104,7 +109,9 @@ def _settings(plan: JobPlan) -> Settings:
 def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLighthouse:
     is_alone = plan.max_nodes == 1
     port = address.port
-    bind = LOOPBACK if is_alone else "::" if bind_address(address.host) == "::" else "0.0.0.0"
+    bind = LOOPBACK
+    if not is_alone:
+        bind = "::" if bind_address(address.host) == "::" else "0.0.0.0"
     try:
         ports = PortPair.first_free(bind, port) if is_alone and not plan.master_port else PortPair(bind, port)
     except OSError as error:

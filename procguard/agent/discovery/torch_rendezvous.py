@@ -3,6 +3,10 @@
 A *round* is one attempt to run the workers on all nodes, and begins with ``next_rendezvous()``. The agents
 exchange worker counts, failures and heartbeats through the handler's store, which also provides the exit
 barrier.
+
+A node's *offer* for a round is its host name, worker count, restart count and a free port. A *purpose* is the
+reason for a planned restart, which does not count as a failure. ``store.add(key, 0)`` reads a counter without
+blocking.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class TorchRendezvous:
         self._watcher: threading.Thread | None = None
 
     def join(self) -> Round:
+        """Wait for the next round, exchange offers with its nodes, and start watching for its end."""
         from torch.distributed import PrefixStore
 
         self.leave()
@@ -83,7 +88,7 @@ class TorchRendezvous:
         generation = (formed.store.add("procguard/joined", 1) - 1) // formed.world_size
         self._store = PrefixStore(f"procguard/{generation}", formed.store)
         self._port = ReservedPort()
-        own = socket.gethostname(), self._local_world_size, self._restarts, self._port.port
+        offer = socket.gethostname(), self._local_world_size, self._restarts, self._port.port
         if self._purpose:  # before the offer, so that a node that has read all offers finds it
             self._store.set("planned", json.dumps([self._purpose, self._round.restart_count]))
         last = _LastAttempt(
@@ -91,13 +96,14 @@ class TorchRendezvous:
         )
         self._store.set(f"attempt/{formed.rank}", msgspec.json.encode(last))
         self._store.set(f"release/{formed.rank}", own_release())
-        self._store.set(f"node/{formed.rank}", json.dumps(own))
+        self._store.set(f"node/{formed.rank}", json.dumps(offer))
         offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
         hosts, sizes, restarts, ports = zip(*offers, strict=True)
         self._restarts = max(restarts)
         self._cancel_reason = ""
         self._cancel_cause = CancelCause()
-        purpose = self._purpose = ""
+        purpose = ""
+        self._purpose = ""
         if self._store.check(["planned"]):
             purpose, self._restarts = json.loads(self._store.get("planned"))
         nodes = tuple(map(Node, hosts, hosts, sizes))
@@ -129,7 +135,10 @@ class TorchRendezvous:
         return str(self._store.get(key).decode()) if self._store.check([key]) else ""
 
     def _decide(self, node_count: int, purpose: str) -> Decision:
-        """All nodes read the same input, so they reach the same decision."""
+        """Run the recovery policy on all nodes' reports about the last attempt.
+
+        All nodes read the same input, so they reach the same decision.
+        """
         contents = [self._store.get(f"attempt/{rank}") for rank in range(node_count)]
         nodes = [msgspec.json.decode(content, type=resolved(_LastAttempt)) for content in contents]
         oldest = max(nodes, key=lambda node: node.rounds)
@@ -169,6 +178,7 @@ class TorchRendezvous:
         return may_restart
 
     def restart_for(self, purpose: str) -> None:
+        """Cancel the round on all nodes, without counting a failure."""
         self._purpose = purpose
         host = socket.gethostname()
         with suppress(Exception):  # the watcher thread reports store failures
@@ -208,6 +218,7 @@ class TorchRendezvous:
             self._port.close()
 
     def _await_purpose(self, timeout_s: float) -> str:
+        """Wait for any node to announce a planned restart. Return its purpose, or an empty string."""
         deadline = time.monotonic() + timeout_s
         with suppress(Exception):  # the watcher thread reports store failures
             while not (is_set := self._store.check(["purpose"])) and time.monotonic() < deadline:

@@ -1,8 +1,9 @@
 """Runs one *group*: this node's workers of one ``torch.distributed`` world.
 
-``machine`` decides when they start and stop, and ``loop`` carries that out. The loop makes its blocking calls
-through ``rendezvous_calls``, starts workers through ``runner``, detects hangs through ``monitor``, and tells
-the console what happened through ``events``.
+``machine`` decides when they start and stop, and ``loop`` carries that out. ``messages`` defines what the two
+exchange. The loop makes its blocking calls through ``rendezvous_calls``, starts workers through ``runner``,
+detects hangs through ``monitor``, consults the recovery policy through ``recovery``, and reports to the
+console through ``events`` and ``protection``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the user's source files of which a restart has loaded another version."""
+"""Finds the user's source files of which a restart has loaded another version.
+
+Workers log a checksum of each source file that they load. ``ProtectionWatch`` polls this module, and warns if
+a file's checksum differs between two attempts.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,13 @@ from procguard.system.text import join_names, printable
 
 
 class EditedSources:
-    """Follows the journal that ``procguard.hook.sources`` writes."""
+    """Follows the log that ``procguard.hook.sources`` writes."""
 
     def __init__(self, hook_directory: Path | None) -> None:
         self._directory = hook_directory
         self._offset = 0
         self._versions: dict[str, tuple[str, int]] = {}
+        """The attempt and the checksum of each file's latest entry, by path."""
         self._edited: set[str] = set()
 
     def take_warning(self) -> str:
@@ -34,13 +39,14 @@ class EditedSources:
         return f"A restart has switched to code that was edited since the launch: {names}."
 
     def _new_entries(self) -> list[tuple[str, str, int]]:
+        """Read the complete lines that the log has gained. Each has a path, an attempt and a checksum."""
         entries: list[tuple[str, str, int]] = []
         if self._directory is None:
             return entries
-        with suppress(OSError, ValueError), (self._directory / FILE_NAME).open("rb") as journal:
-            journal.seek(self._offset)
-            while (line := journal.readline()).endswith(b"\n"):
-                self._offset = journal.tell()
+        with suppress(OSError, ValueError), (self._directory / FILE_NAME).open("rb") as log:
+            log.seek(self._offset)
+            while (line := log.readline()).endswith(b"\n"):
+                self._offset = log.tell()
                 path, attempt, checksum = json.loads(line)
                 entries.append((path, attempt, checksum))
         return entries

@@ -1,4 +1,13 @@
-"""Tells the console and the report what happens to a group's workers."""
+"""Reports to the console and the job's report what happens to a group's workers.
+
+``GroupLoop`` and ``WorkerMonitor`` call the method of ``EventReporter`` that is named after what has
+happened. An *attempt* is one run of the workers, and its *interruption* is the first event that ends it.
+
+One fault has many symptoms, which arrive in any order. For example, a local rank fails in a collective before
+the rendezvous notices that a peer's node is lost. The first symptom therefore becomes the interruption. A
+node that later turns out to be lost is reported as its cause, unless it already has a certain one, in which
+case the loss is a further failure.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +16,7 @@ from collections.abc import Collection, Sequence
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGTERM
 from zlib import crc32
 
-from procguard.agent.group.machine import Outcome, OutcomeKind, RoundCanceled
+from procguard.agent.group.messages import Outcome, OutcomeKind, RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.plan import UNLIMITED_RESTARTS
 from procguard.agent.spec import Diagnosis, ProcessFailure
@@ -48,13 +57,17 @@ class EventReporter:
         self._failure: Interrupted | None = None
         """The attempt's interruption, unless nodes may have left on request."""
         self._cancellation: RoundCanceled | None = None
-        self._has_cause = self._has_lost_node = False
+        self._has_cause = False
+        """Whether the interruption's cause is certain, so that a lost node does not explain it."""
+        self._has_lost_node = False
         self._last_action = 0
+        """The number of the last entry of ``Round.actions`` that was printed."""
         self._straggled_s = 0.0
         self._witnessed = ""
         """The attempt's first failure that has certainly begun on this node."""
 
     def poll(self) -> None:
+        """Pass the workers' new errors and their latest step to the console."""
         for fields in self._hook.take_errors():
             # A rank raises ReplicaGroupLost because another rank has failed, which is the event to report.
             if (error := Raised(*fields)).kind != ReplicaGroupLost.__name__:
@@ -66,7 +79,7 @@ class EventReporter:
         self._console.add(None if step is None else Stepped(step, idle_s, first_step))
 
     def straggled(self, summary: str, lost_s: float) -> None:
-        """``lost_s`` is the total that this node has seen."""
+        """Report slow ranks. ``lost_s`` is the total time that this node has seen them cost."""
         self._console.set_warning("stragglers", summary)
         if self._console.recorder is not None and lost_s > self._straggled_s:
             self._console.recorder.slowed(lost_s - self._straggled_s)
@@ -77,34 +90,39 @@ class EventReporter:
         for name in round_.excluded:
             self._unreported.pop(name, None)
         if texts := [text for number, text in round_.actions if number > self._last_action]:
-            self._last_action = round_.actions[-1][0]
+            self._last_action, _ = round_.actions[-1]
             log_lines(event_line(None, text) for text in texts)
             self._console.set_warning("nodes", ". ".join(text for _, text in round_.actions))
 
     def starting(self) -> None:
+        """Report the nodes that have not returned from the last attempt, and the start of the next one."""
         round_ = self._state.round
         if not self._state.was_spare:  # a spare has missed the attempts in between
             self._report_absences(round_)
         self._show_witnessed()
-        self._is_interrupted, self._members, self._unreported = False, self._hosts(), self._hosts()
-        self._failure = self._cancellation = None
+        self._is_interrupted = False
+        self._members = self._hosts()
+        self._unreported = self._hosts()
+        self._failure = None
+        self._cancellation = None
         hosts = list(self._hosts().values())
         limit = self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
         tag = f"{crc32(ascii((round_.nodes, round_.master_port)).encode()):08x}-"
         self._console.add(
             Started(
-                round_.number - 1,
-                round_.restart_count,
-                allowed,
-                hosts,
-                self._state.was_spare,
-                tag,
-                round_.has_former_spare,
+                attempt=round_.number - 1,
+                restarts=round_.restart_count,
+                max_restarts=allowed,
+                hosts=hosts,
+                was_spare=self._state.was_spare,
+                tag=tag,
+                has_former_spare=round_.has_former_spare,
             )
         )
 
     def running(self) -> None:
+        """Print the launch's first line, now that a worker is running."""
         state = self._state
         own = len(state.group.workers)
         total = sum(node.local_world_size for node in state.round.nodes)
@@ -116,7 +134,10 @@ class EventReporter:
     def hung(
         self, text: str, details: str, culprits: Sequence[int], *, deadlock_hosts: Sequence[str] | None = None
     ) -> None:
-        """A certain deadlock is reported before any timeout, and can have hosts but no rank to blame."""
+        """Report a hang, and blame the hosts of the global ranks in ``culprits``.
+
+        A certain deadlock is reported before any timeout, and can have hosts but no rank to blame.
+        """
         by_name = self._hosts()
         by_rank = [
             by_name[node.name] for node in self._state.round.nodes for _ in range(node.local_world_size)
@@ -160,13 +181,19 @@ class EventReporter:
         self._has_cause |= kind is CancelKind.WORKER_KILLED
 
     def paused(self, round_: Round) -> None:
-        """The nodes of ``round_`` have survived the last failure, so a later absence is a new loss."""
+        """Note that a round has formed, but pauses before its workers start.
+
+        The nodes of ``round_`` have survived the last failure, so a later absence is a new loss.
+        """
         survivors = self._members.keys() & {node.name for node in round_.nodes}
         self._unreported |= {name: self._members[name] for name in survivors}
         self._has_cause |= survivors == self._members.keys()
 
     def note_cancellation(self, event: RoundCanceled) -> None:
-        """Call this for every cancellation, because this node's workers may have failed before it."""
+        """Remember why the round was canceled, and report a lost node.
+
+        Call this for every cancellation, because this node's workers may have failed before it.
+        """
         self._cancellation = event
         if event.kind is CancelKind.NODE_LOST:
             if self._failure is not None:
@@ -175,7 +202,10 @@ class EventReporter:
             self._unreported.pop(event.node, None)
 
     def exited(self, rank: int, exit_: Exit) -> None:
-        """Call this for each worker that the launcher has not killed, also while the job stops."""
+        """Record a worker's exit as a failure, if no other event can have caused it.
+
+        Call this for each worker that the launcher has not killed, also while the job stops.
+        """
         if -exit_code_of(exit_) in CRASH_SIGNALS:
             hosts = [self._state.hostname]
             self.witnessed(f"{on_hosts(f'rank {rank}', hosts)} was killed by {exit_.signal}", hosts)
@@ -201,7 +231,8 @@ class EventReporter:
             return
         first = root_cause(primary or failures)
         what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
-        what = what if primary else f"lost its connection to another rank, and {what}"
+        if not primary:
+            what = f"lost its connection to another rank, and {what}"
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
         was_terminated = -first.exitcode in (SIGTERM, *PREEMPTION_SIGNALS) and not first.ended_by_agent
         self._interrupt(
@@ -209,14 +240,14 @@ class EventReporter:
         )
         self._has_cause |= -first.exitcode in CRASH_SIGNALS and not first.ended_by_agent
         self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
-        if self._console.errors.has_printed(
-            root_cause(failures).message
-        ):  # which replaces the list of all failures
+        # A printed error replaces the list of all failures, which would have named the crashed ranks.
+        if self._console.errors.has_printed(root_cause(failures).message):
             log_lines(_crash_lines(failures))
         if self._cancellation is not None:
             self.note_cancellation(self._cancellation)
 
     def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
+        """Add the result of the root cause analysis to the last interruption."""
         if self._has_lost_node and not diagnosis.culprits:  # it describes only the effects of the loss
             return
         if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
@@ -229,7 +260,10 @@ class EventReporter:
         self._show_witnessed()
 
     def concluded(self, outcome: Outcome, *, is_interrupted: bool) -> None:
-        """``is_interrupted`` means that a signal has stopped this node, but perhaps not the job."""
+        """Record how the run has ended, and finish the report unless ``snapshots_closed`` has to.
+
+        ``is_interrupted`` means that a signal has stopped this node, but perhaps not the job.
+        """
         console = self._console
         console.is_stopped = outcome.signal is not None
         is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
@@ -249,11 +283,13 @@ class EventReporter:
             console.finish_report(STOPPED)
 
     def _show_witnessed(self) -> None:
-        text, self._witnessed = self._witnessed, ""
+        text = self._witnessed
+        self._witnessed = ""
         if text and (self._failure is None or self._failure.is_node_lost):
             log_lines([event_line(None, f"While the workers were stopping, {text}")])
 
     def _hung_s(self, *, is_deadlock: bool = False) -> float:
+        """Return how long the workers had been hanging when the hang was detected."""
         with self._hangs as detector:
             # A script that reports no steps is always idle.
             return detector.idle_s if is_deadlock or detector.last_step is not None else detector.overdue_s
@@ -262,6 +298,7 @@ class EventReporter:
         return self._console.recorder is not None and self._console.recorder.has_departed(host)
 
     def _report_absences(self, round_: Round) -> None:
+        """Report the nodes that are missing from a new round, and that no event has explained."""
         remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
         if hosts := self._isolated_hosts(round_, remaining):
             self._report_isolation(*hosts)
@@ -270,11 +307,15 @@ class EventReporter:
             return
         absences = dict(round_.absences)
         for name in sorted(self._unreported.keys() - remaining):
-            if not absences.get(name, self._failure is None):
+            has_left_on_request = absences.get(name, self._failure is None)
+            if not has_left_on_request:
                 self._report_loss(name, f"{name} was lost: it did not rejoin the job")
 
     def _isolated_hosts(self, round_: Round, remaining: set[str]) -> list[str]:
-        """A lighthouse whose own node loses its network evicts all other nodes, which later reconnect."""
+        """Return the host that was cut off from all others, two hosts that lost contact, or no host.
+
+        A lighthouse whose own node loses its network evicts all other nodes, which later reconnect.
+        """
         contact = self._console.lighthouse
         members = self._members
         stayed = members.keys() & remaining
@@ -299,6 +340,7 @@ class EventReporter:
         self._exit_summary = ""
 
     def _interrupt(self, event: Interrupted) -> None:
+        """Report the attempt's interruption, unless it already has one."""
         if not self._is_interrupted:
             self.poll()
             self._is_interrupted = True
@@ -310,16 +352,21 @@ class EventReporter:
             self._console.add(event)
 
     def _note_culprits(self, ranks: Sequence[int]) -> None:
-        """A node that does not rejoin after its own failure is not a further failure."""
+        """Treat the nodes of these ranks as reported.
+
+        A node that does not rejoin after its own failure is not a further failure.
+        """
         self._has_cause |= bool(ranks)
-        for name in [name for name in self._unreported if {*ranks} & {*self._state.round.ranks_on(name)}]:
-            del self._unreported[name]
+        for name in list(self._unreported):
+            if set(ranks) & set(self._state.round.ranks_on(name)):
+                del self._unreported[name]
 
     def _report_loss(self, name: str, why: str) -> None:
         if name not in self._unreported or self._has_departed(self._unreported[name]):
             return
         host = self._unreported.pop(name)
-        step, is_cause = (self._failure.step, not self._has_cause) if self._failure else (None, False)
+        step = self._failure.step if self._failure else None
+        is_cause = self._failure is not None and not self._has_cause
         self._console.add(Lost(why.replace(name, host), step, host, is_cause))
         self._has_cause = True
         self._has_lost_node = True

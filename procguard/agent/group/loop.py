@@ -2,6 +2,10 @@
 
 ``run`` feeds queued events to the state machine in ``machine``, and performs the resulting effects.
 Background threads make the blocking rendezvous calls, and enqueue worker exits, cancellations and signals.
+
+This loop is the group's *agent*, and a *round* is one attempt to run the workers. ``_open`` creates the
+components that do the actual work. ``_observe`` and ``_handle`` are the machine's input, and ``_perform``
+handles its output.
 """
 
 from __future__ import annotations
@@ -19,15 +23,19 @@ from uuid import uuid4
 from procguard.agent.checks.hardware import Hardware
 from procguard.agent.checks.node import NodeChecks, find_job
 from procguard.agent.checks.readiness import Readiness
-from procguard.agent.discovery.hosting_thread import recording
+from procguard.agent.discovery.directory_report import recording
 from procguard.agent.discovery.torch_rendezvous import TorchRendezvous
-from procguard.agent.group import machine
-from procguard.agent.group.machine import GroupMachine, Outcome, OutcomeKind, Phase
+from procguard.agent.group import messages
+from procguard.agent.group.lighthouse_state import LighthouseState
+from procguard.agent.group.machine import GroupMachine, Phase
+from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.group.monitor import WorkerMonitor
 from procguard.agent.group.protection import ProtectionWatch
 from procguard.agent.group.recovery import Recovery
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.group.runner import WorkerRunner
+from procguard.agent.group.signals import handled_signals
+from procguard.agent.group.wait_log import WaitLog
 from procguard.agent.hangs.investigator import Stall
 from procguard.agent.hangs.liveness import Hang, SharedDetector
 from procguard.agent.link import STDERR_FD, GroupLink
@@ -59,14 +67,12 @@ from procguard.errors import LighthouseUnreachable, NodeUnfit, RendezvousTimeout
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind
 from procguard.process.stop_signals import stop_signals
-from procguard.system.signals import signal_name, signal_number
+from procguard.system.signals import signal_name
 from procguard.wire.messages import LeaveReason
 from procguard.wire.rendezvous_messages import COLD_RETRY, CancelKind
 
 _log = logging.getLogger(__name__)
 
-WAIT_LOG_DELAY_S = 3.0
-WAIT_LOG_INTERVAL_S = 60.0
 SAVE_DELAY_S = 5.0
 """A node that has waited this long for a round writes its newest snapshot to disk."""
 _STATUS_BY_EXIT_KIND = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
@@ -112,9 +118,8 @@ class GroupLoop:
         self._recovery: Recovery | None = None
         """None for a replica."""
         self._save_at = inf
-        self._has_current_mirrors = False
-        """Whether the mirrors on this node belong to the job's present set of nodes."""
-        self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+        self._lighthouse_state = LighthouseState(self._state, self._console)
+        self._wait_log = WaitLog()
 
     @property
     def outcome_text(self) -> str:
@@ -196,7 +201,8 @@ class GroupLoop:
         directory = self._directory.path if self._directory else None
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
         console_fd = self._link.streams[STDERR_FD] if spec.event_log_handler == "console" else None
-        events = self._events = EventLines(directory, console_fd, common)
+        events = EventLines(directory, console_fd, common)
+        self._events = events
         stack.callback(events.close)
         if not self._link.replica:
             self._console.recorder = stack.enter_context(
@@ -216,7 +222,7 @@ class GroupLoop:
         )
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
         self._link.snapshots = self._runner.snapshots
-        self._runner.snapshots.on_restart_request = lambda why: post(machine.RestartRequested(why))
+        self._runner.snapshots.on_restart_request = lambda why: post(messages.RestartRequested(why))
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console
         )
@@ -228,12 +234,13 @@ class GroupLoop:
         return record
 
     def _begin(self, record: RunRecord | None) -> None:
-        event: machine.Event = machine.Ready()
+        """Adopt the workers of the crashed agent that left ``record``, or else join the first round."""
+        event: messages.Event = messages.Ready()
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
             self._monitor.reporter.running()
             self._protection.stop_watching()
-            event = machine.Adopted(self._with_decision(record.round), running)
+            event = messages.Adopted(self._with_decision(record.round), running)
         elif record:
             while not self._inbox.empty():  # discard exit events from the previous agent's workers
                 self._inbox.get()
@@ -263,6 +270,7 @@ class GroupLoop:
         return NodeChecks(hardware, commands, job, rendezvous, investigator.lacks_culprit)
 
     def _finish(self, outcome: Outcome) -> None:
+        """Diagnose a failure, leave the rendezvous, and report the outcome."""
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._is_stop_requested
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
@@ -284,6 +292,7 @@ class GroupLoop:
         self._monitor.reporter.concluded(outcome, is_interrupted=is_interrupted)
 
     def _result(self, outcome: Outcome) -> RunResult:
+        """Convert the outcome into what ``run`` returns or raises."""
         if outcome.signal is not None:
             raise SignalException(f"received {signal_name(outcome.signal)}", outcome.signal)
         if outcome.ending is OutcomeKind.NOT_STARTED:
@@ -293,8 +302,9 @@ class GroupLoop:
         if self._calls.error is not None:
             raise self._calls.error
         result = self._state.result(self._machine.state)
-        for rank in result.failures.keys() - set(self.diagnosis.culprits) if self.diagnosis.culprits else ():
-            result.failures[rank] = replace(result.failures[rank], is_secondary=True)
+        if self.diagnosis.culprits:
+            for rank in result.failures.keys() - set(self.diagnosis.culprits):
+                result.failures[rank] = replace(result.failures[rank], is_secondary=True)
         for worker in self._state.group.workers:
             if worker.global_rank in result.return_values:
                 result.return_values[worker.global_rank] = self._runner.preparation.result(worker.local_rank)
@@ -302,16 +312,10 @@ class GroupLoop:
 
     def _log_long_wait(self) -> float:
         """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
-        now = time.monotonic()
         awaited = self._runner.describe_pending_stop()
         if self._machine.phase is Phase.JOINING and self._calls.is_joining:
             awaited = f"a round of run {self._run_id!r} ({self._calls.wait_reason()})"
-        if not awaited:
-            self._log_wait_at = now + WAIT_LOG_DELAY_S
-        elif now >= self._log_wait_at:
-            self._log_wait_at = now + WAIT_LOG_INTERVAL_S
-            _log.warning("Still waiting for %s", awaited)
-        return self._log_wait_at - now
+        return self._wait_log.update(awaited)
 
     def _save_if_waiting(self) -> float:
         """Save the newest snapshot if no round forms. Return the seconds until the next check is due."""
@@ -325,42 +329,54 @@ class GroupLoop:
         return inf
 
     def _end_pause_if_due(self) -> float:
-        """Return the seconds until the next check is due."""
+        """End the pause before a restart once it is due. Return the seconds until the next check."""
         if self._recovery is None or self._machine.phase is not Phase.PAUSED:
             return inf
         if left_s := self._recovery.pause_left_s():
             return left_s
         self._reset_hang_detection(self._joined_round)  # the pause is not part of the workers' startup
-        self._step(machine.PauseEnded())
+        self._step(messages.PauseEnded())
         return 0.0
 
     def _with_decision(self, round_: Round) -> Round:
+        """Return the round with the recovery policy's decision, which a replica does not have."""
         return round_._replace(decision=self._recovery.joined(round_) if self._recovery else None)
 
     def _hand_over(self) -> None:
-        """Runs on the rendezvous thread, before a round forms without this node."""
+        """Write this node's snapshot for the node that replaces it.
+
+        Runs on the rendezvous thread, before a round forms without this node.
+        """
         self._save_at = inf  # the job is not waiting, and the new workers write the other parts
         self._runner.snapshots.hand_over()
 
-    def _save_mirrors(self, event: machine.RoundCanceled) -> None:
-        """Do not wait for the restart, because the lost node's state has only one copy left."""
+    def _save_mirrors(self, event: messages.RoundCanceled) -> None:
+        """If a node was lost, write the copies of its snapshots that this node holds.
+
+        Do not wait for the restart, because the lost node's state has only one copy left.
+        """
         if event.kind is CancelKind.NODE_LOST and self._runner.snapshots.mirrored_step is not None:
             self._runner.snapshots.save(self._state.round.ranks_on(event.node))
 
     def _write_record(self) -> None:
+        """Save what a later agent needs to adopt the workers, if they may outlive this one."""
         if self._directory and self._plan.on_agent_death == "keep":
             self._directory.write(RunRecord(self._run_id, self._state.round, self._state.finished))
 
     # --- events ---
 
     def _on_signal(self, number: int, is_stop: bool = False) -> None:
-        """Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``."""
+        """Forward a signal to the workers, or queue it as a request to stop.
+
+        Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``.
+        """
         if number in self._forwarded_signals and not is_stop:
             self._runner.workers.signal(number)
         else:
-            self._inbox.put(machine.Signaled(number))
+            self._inbox.put(messages.Signaled(number))
 
     def _handle(self, event: object) -> None:
+        """Dispatch one item of the queue. None is ignored."""
         match event:
             case WorkerStarted():
                 worker = self._state.group.workers[local_rank_of(event.worker_id)]
@@ -373,26 +389,26 @@ class GroupLoop:
                 self._handle(self._monitor.on_hang(event, self._runner.workers))
             case Stall() if self._machine.phase is Phase.RUNNING:
                 self._handle(self._monitor.on_stall(event))
-            case machine.Joined():
+            case messages.Joined():
                 self._monitor.reporter.joined(event.round)
                 self._joined_round = self._with_decision(event.round)
-                self._step(machine.Joined(self._joined_round, self._reset_hang_detection(event.round)))
-            case machine.WorkersStopped():
+                self._step(messages.Joined(self._joined_round, self._reset_hang_detection(event.round)))
+            case messages.WorkersStopped():
                 self._workers_stopped(event)
-            case machine.Signaled():
+            case messages.Signaled():
                 self._console.stop(event.number)
                 self._console.excuse_termination()
                 self._step(event)
-            case machine.RoundCanceled():
+            case messages.RoundCanceled():
                 self._save_mirrors(event)
                 self._step(event)
                 self._monitor.reporter.note_cancellation(event)
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
-            case _ if isinstance(event, machine.Event):
+            case _ if isinstance(event, messages.Event):
                 self._step(event)
 
-    def _workers_stopped(self, event: machine.WorkersStopped) -> None:
+    def _workers_stopped(self, event: messages.WorkersStopped) -> None:
         self._monitor.record_exits()
         if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
             self._monitor.reporter.failed(self._monitor.investigator.secondary_ranks)
@@ -412,7 +428,7 @@ class GroupLoop:
             exit_.signal == "SIGKILL" or not self._machine.observed.is_on_trial
         ):
             self._monitor.reporter.exited(worker.global_rank, exit_)
-        self._step(machine.WorkerExited(worker.local_rank, exit_))
+        self._step(messages.WorkerExited(worker.local_rank, exit_))
         self._write_record()
 
     def _observe(self) -> None:
@@ -428,7 +444,7 @@ class GroupLoop:
         if self._recovery:
             self._recovery.observe()
         is_relaunch = self._recovery is not None and self._recovery.has_earlier_checkpoint
-        self._machine.observed = machine.Observed(
+        self._machine.observed = messages.Observed(
             has_stepped,
             steps.stalled_count_after_failure,
             steps.high_water_mark,
@@ -451,30 +467,16 @@ class GroupLoop:
         with self._hangs as detector:
             detector.restart_obstacle = obstacle or self._missing_evidence()
         if self._recovery and (conflict := self._recovery.release_conflict()):
-            self._step(machine.NotStarted(conflict, OutcomeKind.FAILED))
+            self._step(messages.NotStarted(conflict, OutcomeKind.FAILED))
 
     @property
     def _is_stop_requested(self) -> bool:
         return self._runner.snapshots.stop_requested or self._link.job_stopping.is_set()
 
     def _exchange_state(self) -> None:
-        """Learn from the rendezvous whether this node is a spare, and tell it what the mirrors protect."""
-        if not isinstance(self._rendezvous, LighthouseRendezvous):
-            return
-        self._state.was_spare |= self._rendezvous.is_spare
-        if self._state.was_spare and self._console.recorder is not None:
-            self._console.recorder.stands_by(is_job_running=self._rendezvous.is_spare)
-        step = self._hangs.last_step
-        snapshots = self._runner.snapshots
-        if step is not None and 0 <= step < 1 << 63 and self._machine.phase is Phase.RUNNING:
-            self._has_current_mirrors = True
-        else:
-            step = 0
-            self._has_current_mirrors &= not self._state.was_spare
-        if self._has_current_mirrors:
-            self._rendezvous.record_steps(step, snapshots.mirrored_step, is_saved=snapshots.is_mirror_saved)
-        else:
-            self._rendezvous.record_steps(step, None, is_saved=False)
+        if isinstance(self._rendezvous, LighthouseRendezvous):
+            step = self._hangs.last_step if self._machine.phase is Phase.RUNNING else None
+            self._lighthouse_state.exchange(self._rendezvous, self._runner.snapshots, step)
 
     def _missing_evidence(self) -> str:
         """Return why workers that only seem to hang cannot be told from those that do, or an empty string."""
@@ -485,7 +487,10 @@ class GroupLoop:
         return ""
 
     def _reset_hang_detection(self, round_: Round) -> int:
-        """Return the number of consecutive restarts that reached no new step."""
+        """Prepare the hang detector for a new round.
+
+        Return the number of consecutive restarts that reached no new step.
+        """
         group = self._state.group
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
@@ -493,7 +498,7 @@ class GroupLoop:
         with self._hangs as detector:
             return detector.begin_round(round_.restart_count, ranks, next_ranks)
 
-    def _step(self, event: machine.Event) -> None:
+    def _step(self, event: messages.Event) -> None:
         for effect in self._machine.step(event):
             self._perform(effect)
         self._state.group.state = self._machine.state
@@ -501,51 +506,52 @@ class GroupLoop:
 
     # --- effects ---
 
-    def _perform(self, effect: machine.Effect) -> None:
+    def _perform(self, effect: messages.Effect) -> None:
         match effect:
-            case machine.Join():
-                self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+            case messages.Join():
+                self._wait_log.reset()
                 self._save_at = time.monotonic() + SAVE_DELAY_S
                 self._runner.snapshots.stop_requested = False  # it was a drain
                 self._monitor.hook.end_round()
                 self._calls.join(self._recovery.final_report() if self._recovery else None)
-            case machine.Pause():
+            case messages.Pause():
                 assert self._recovery is not None
                 self._monitor.reporter.paused(self._joined_round)
                 self._recovery.begin_pause(effect.seconds)
-            case machine.ReportFailure():
+            case messages.ReportFailure():
                 self._calls.report_failure(effect.text, effect.kind, effect.origin)
-            case machine.RetryCold():
+            case messages.RetryCold():
                 self._calls.restart_for(COLD_RETRY)
-            case machine.ShowCancellation():
+            case messages.ShowCancellation():
                 self._monitor.reporter.canceled(effect.event)
-            case machine.Leave():
+            case messages.Leave():
                 self._runner.snapshots.before_leaving()
                 self._calls.leave(has_failed=effect.has_failed)
-            case machine.AwaitOthers():
+            case messages.AwaitOthers():
                 self._monitor.record_exits()
                 self._calls.await_others(self._plan.exit_barrier_timeout)
-            case machine.Log():
+            case messages.Log():
                 _log.info("%s", effect.text)
-            case machine.End():
+            case messages.End():
                 self._outcome = effect.outcome
             case _:
                 self._control_workers(effect)
 
     def _control_workers(
-        self, effect: machine.StartWorkers | machine.StopWorkers | machine.AnswerRestart | machine.KillWorkers
+        self,
+        effect: messages.StartWorkers | messages.StopWorkers | messages.AnswerRestart | messages.KillWorkers,
     ) -> None:
         match effect:
-            case machine.StartWorkers():
+            case messages.StartWorkers():
                 self._start(effect.round)
-            case machine.StopWorkers():
+            case messages.StopWorkers():
                 self._stop(effect)
-            case machine.AnswerRestart():
+            case messages.AnswerRestart():
                 self._answer_restart(effect)
-            case machine.KillWorkers():
+            case messages.KillWorkers():
                 self._runner.kill()
 
-    def _answer_restart(self, answer: machine.AnswerRestart) -> None:
+    def _answer_restart(self, answer: messages.AnswerRestart) -> None:
         if self._recovery and not answer.obstacle:
             self._recovery.nan_found()
         self._runner.snapshots.answer_restart(answer.obstacle)
@@ -554,7 +560,7 @@ class GroupLoop:
     def _start(self, round_: Round) -> None:
         if self._recovery:
             self._recovery.workers_starting()
-        self._has_current_mirrors &= len(round_.nodes) == len(self._state.round.nodes)
+        self._lighthouse_state.before_round(round_)
         self._runner.begin_round(round_)
         self._monitor.begin_round()
         self._state.was_spare = False
@@ -562,14 +568,14 @@ class GroupLoop:
         self._write_record()
         self._runner.start(self._calls.worker_environment, self._monitor.liveness.worker_environment)
 
-    def _stop(self, stop: machine.StopWorkers) -> None:
+    def _stop(self, stop: messages.StopWorkers) -> None:
         began_at = time.time()
         if self._recovery:
             self._recovery.workers_stopping()
         self._monitor.investigator.capture_before_stop(self._state.pids, stop.kind)
         self._state.record_stop_time(time.time())
         self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
-        self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+        self._wait_log.reset()
         self._runner.stop(stop, began_at)
 
 
@@ -579,12 +585,3 @@ def _run_directory_specs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
     torch's ``LogsSpecs`` has no notion of a run directory, so the defaults are used in its place.
     """
     return DefaultLogsSpecs() if hasattr(logs, "reify") else logs
-
-
-def handled_signals(plan: JobPlan) -> tuple[set[int], set[int]]:
-    """Return the signals that stop the launcher, and those that it only forwards to the workers."""
-
-    def parse(option: str, names: str) -> set[int]:
-        return {signal_number(name.strip(), option) for name in names.split(",") if name.strip()}
-
-    return parse("signals_to_handle", plan.signals_to_handle), parse("forward_signals", plan.forward_signals)

@@ -7,21 +7,58 @@ here. In both cases, the rendezvous counts all nodes' failures toward an explici
 A *round* is one attempt to run the workers, beginning with a rendezvous of the nodes. If one worker fails,
 all workers restart in a new round. They also restart if the round is *canceled*, which happens when a node
 joins or leaves, or when another node's workers fail. Cancellation does not count as a local failure.
+
+``messages`` defines the events and effects. A restart passes through the phases ``RUNNING``, ``STOPPING``,
+``JOINING`` and perhaps ``PAUSED``. It leaves ``STOPPING`` once the workers have exited and the rendezvous has
+answered whether a restart is allowed, which happens in either order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import Enum, auto
 from signal import SIGTERM
-from typing import NamedTuple
 
+from procguard.agent.group.messages import (
+    Adopted,
+    AnswerRestart,
+    AwaitOthers,
+    Effect,
+    End,
+    Event,
+    FailureReported,
+    Join,
+    Joined,
+    KillWorkers,
+    Leave,
+    Log,
+    NotJoined,
+    NotStarted,
+    Observed,
+    OthersFinished,
+    Outcome,
+    OutcomeKind,
+    Pause,
+    PauseEnded,
+    Ready,
+    ReportFailure,
+    RestartRequested,
+    RetryCold,
+    RoundCanceled,
+    ShowCancellation,
+    Signaled,
+    StartWorkers,
+    StopWorkers,
+    WorkerExited,
+    WorkerHangs,
+    WorkersStopped,
+)
+from procguard.agent.group.restart_budget import RestartBudget
 from procguard.agent.plan import UNLIMITED_RESTARTS, JobPlan
 from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
-from procguard.process.exits import Exit, ExitKind
+from procguard.process.exits import ExitKind
 from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
@@ -42,292 +79,6 @@ class Phase(Enum):
     """Between ``JOINING`` and ``RUNNING``: the round has formed, but its workers start later."""
 
 
-class OutcomeKind(Enum):
-    SUCCEEDED = auto()
-    FAILED = auto()
-    """Workers failed and will not be restarted."""
-    UNFIT = auto()
-    """This node leaves the job, because it failed a health check or a worker reported it as unusable."""
-    SIGNALED = auto()
-    NOT_STARTED = auto()
-    """The workers cannot be started, and a restart would not help."""
-    NO_RESOURCES = auto()
-    """The workers cannot be started because of a problem on this node, such as a full disk."""
-    RENDEZVOUS_FAILED = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of a run. ``signal`` is the signal that stopped the agent, if any."""
-
-    ending: OutcomeKind
-    text: str = ""
-    signal: int | None = None
-
-
-class Observed(NamedTuple):
-    """What the loop knows about the current round. It updates this before each event."""
-
-    has_stepped: bool = False
-    stalled_restarts_on_failure: int = 0
-    """The most that the next ``Joined.stalled_restarts`` would be if the workers failed now."""
-    highest_step: int = -1
-    has_snapshot: bool = True
-    is_stop_requested: bool = False
-    """Whether the workers have announced that they are exiting on request."""
-    has_job_ended: bool = False
-    drain: RoundCanceled | None = None
-    """Set if an operator drains a node. Workers that exit on request are then restarted."""
-    is_on_trial: bool = False
-    """Whether a warm start could be the cause of a failure now. See ``workers.warm_policy``."""
-    warm_difference: str = ""
-    reached_limit: str = ""
-    """Without replicas, the option that would end the job if the workers failed now."""
-
-
-# --- events ---
-
-
-@dataclass(frozen=True, slots=True)
-class Ready:
-    """The agent has started, and there are no workers to adopt from a crashed agent."""
-
-
-@dataclass(frozen=True, slots=True)
-class Joined:
-    """The result of a successful ``Join``. ``stalled_restarts`` in a row have reached no new step."""
-
-    round: Round
-    stalled_restarts: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class PauseEnded:
-    """The result of ``Pause``."""
-
-
-@dataclass(frozen=True, slots=True)
-class Adopted:
-    """This agent adopted the workers of a crashed agent. ``running`` holds the live local ranks."""
-
-    round: Round
-    running: frozenset[int]
-
-
-@dataclass(frozen=True, slots=True)
-class NotJoined:
-    """The result of a failed ``Join``. If the job had already ended, ``ending`` is the job's outcome."""
-
-    why: str
-    ending: OutcomeKind = OutcomeKind.RENDEZVOUS_FAILED
-
-
-@dataclass(frozen=True, slots=True)
-class NotStarted:
-    """A worker could not be started."""
-
-    why: str
-    ending: OutcomeKind = OutcomeKind.NOT_STARTED
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerExited:
-    """A worker has exited."""
-
-    local_rank: int
-    exit: Exit
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerHangs:
-    """A worker is alive but has exceeded a timeout.
-
-    If it is in uninterruptible sleep (D state), it cannot release its devices, so no restart is attempted.
-    """
-
-    local_rank: int
-    why: str
-    is_uninterruptible: bool = False
-    origin: FailureOrigin | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class RestartRequested:
-    """A worker's state is spoiled. It waits for ``AnswerRestart``, and can continue without a restart."""
-
-    why: str
-
-
-@dataclass(frozen=True, slots=True)
-class FailureReported:
-    """The result of ``ReportFailure``."""
-
-    may_restart: bool
-
-
-@dataclass(frozen=True, slots=True)
-class WorkersStopped:
-    """The result of ``StopWorkers``. ``unkillable`` holds the local ranks that survived SIGKILL."""
-
-    unkillable: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class RoundCanceled:
-    """The current round was canceled, because of ``node`` if that is known."""
-
-    why: str
-    kind: CancelKind = CancelKind.OTHER
-    node: str = ""
-    shared_cause: str = ""
-    is_cold_retry: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class OthersFinished:
-    """The result of ``AwaitOthers``."""
-
-    ending: OutcomeKind = OutcomeKind.SUCCEEDED
-    why: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Signaled:
-    """The agent received a stop signal."""
-
-    number: int
-
-
-Event = (
-    Ready
-    | Joined
-    | PauseEnded
-    | Adopted
-    | NotJoined
-    | NotStarted
-    | WorkerExited
-    | WorkerHangs
-    | RestartRequested
-    | FailureReported
-    | WorkersStopped
-    | RoundCanceled
-    | OthersFinished
-    | Signaled
-)
-
-
-# --- effects ---
-
-
-@dataclass(frozen=True, slots=True)
-class Join:
-    """Join the next round, and respond with ``Joined`` or ``NotJoined``."""
-
-
-@dataclass(frozen=True, slots=True)
-class Pause:
-    """Save the newest snapshot, wait for at least ``seconds``, and respond with ``PauseEnded``."""
-
-    seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class StartWorkers:
-    """Start all workers, and respond with ``NotStarted`` if that fails."""
-
-    round: Round
-
-
-@dataclass(frozen=True, slots=True)
-class StopWorkers:
-    """Terminate the remaining workers, and respond with ``WorkersStopped``.
-
-    ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows. With ``awaits_step``,
-    the workers get the time to complete and save their step, although a restart follows.
-    """
-
-    reason: str
-    signal: int | None = None
-    is_final: bool = False
-    kind: CancelKind = CancelKind.OTHER
-    awaits_step: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class AnswerRestart:
-    """Answer ``RestartRequested``. Without an ``obstacle``, the worker exits because of ``failure``."""
-
-    obstacle: str = ""
-    failure: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class KillWorkers:
-    """Send SIGKILL to all workers immediately."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReportFailure:
-    """Report a worker failure to all nodes, and respond with ``FailureReported``."""
-
-    text: str
-    kind: CancelKind
-    origin: FailureOrigin | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class RetryCold:
-    """Restart all nodes cold, without counting a failure, and respond with ``FailureReported``."""
-
-
-@dataclass(frozen=True, slots=True)
-class ShowCancellation:
-    """Tell the console and the report why the round has ended, although no local worker has failed."""
-
-    event: RoundCanceled
-
-
-@dataclass(frozen=True, slots=True)
-class Leave:
-    """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
-
-    has_failed: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class AwaitOthers:
-    """Report local success, wait for the other nodes, and respond with ``OthersFinished``."""
-
-
-@dataclass(frozen=True, slots=True)
-class Log:
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class End:
-    """End the run on this node."""
-
-    outcome: Outcome
-
-
-Effect = (
-    Join
-    | Pause
-    | StartWorkers
-    | StopWorkers
-    | AnswerRestart
-    | KillWorkers
-    | ReportFailure
-    | RetryCold
-    | ShowCancellation
-    | Leave
-    | AwaitOthers
-    | Log
-    | End
-)
-
-
 def _retryable_failure(event: Event) -> str:
     """Describe a failure that new processes might not have, or return an empty string."""
     match event:
@@ -340,29 +91,9 @@ def _retryable_failure(event: Event) -> str:
     return ""
 
 
-class RestartBudget:
-    """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
-
-    def __init__(self, limit: int, *, reset_on_progress: bool) -> None:
-        self.limit = limit
-        self._reset_on_progress = reset_on_progress
-        self._used = 0
-
-    def record_progress(self) -> None:
-        if self._reset_on_progress:
-            self._used = 0
-
-    def has_room(self, *, after_progress: bool) -> bool:
-        """Return whether another restart would be within the limit."""
-        return (0 if after_progress and self._reset_on_progress else self._used) < self.limit
-
-    def try_consume(self) -> bool:
-        """Count a restart. Returns False if it exceeds the limit."""
-        self._used += 1
-        return self._used <= self.limit
-
-
 class GroupMachine:
+    """One group's state machine. Set ``observed``, and then pass the next event to ``step``."""
+
     def __init__(self, plan: JobPlan) -> None:
         self.phase = Phase.JOINING
         self.state = WorkerState.INIT
@@ -576,6 +307,7 @@ class GroupMachine:
     def _failed(
         self, text: str, kind: CancelKind, origin: FailureOrigin | None = None, *, may_restart: bool
     ) -> Iterator[Effect]:
+        """Stop the workers after a local failure, and request a restart if one is possible."""
         self.phase = Phase.STOPPING
         self._failure = text
         if not may_restart:
@@ -590,6 +322,7 @@ class GroupMachine:
         yield StopWorkers(text, is_final=not may_restart, kind=kind)
 
     def _retry_cold(self, why: str) -> Iterator[Effect]:
+        """Restart in new processes, because forking them from the standby may have caused the failure."""
         self.phase = Phase.STOPPING
         self._may_restart = None
         text = f"the warm restart failed ({why}), so it is retried cold"
@@ -612,6 +345,7 @@ class GroupMachine:
         yield from self._restart_or_end()
 
     def _restart_or_end(self) -> Iterator[Effect]:
+        """Leave ``STOPPING`` once the workers have exited and it is known whether they may restart."""
         if self.phase is not Phase.STOPPING or not self._is_stopped:
             return
         if self._outcome is not None:
@@ -629,7 +363,8 @@ class GroupMachine:
     # --- shutdown ---
 
     def _signaled(self, number: int) -> Iterator[Effect]:
-        is_second, self._was_signaled = self._was_signaled, True
+        is_second = self._was_signaled
+        self._was_signaled = True
         if self._outcome is None or self._outcome.ending is not OutcomeKind.SIGNALED:
             yield from self._shut_down(number)
         # A second signal skips the grace period. With replicas, ``node.loop`` detects it instead.

@@ -1,23 +1,23 @@
 """Detects hung workers for the agent, and collects their stacks and exits for root cause analysis.
 
-A *round* is one attempt to run the workers on all nodes. A node's *idle time* is the time since any of its
-workers last made progress. The *progress timeout* expires when all nodes have been idle for too long. Workers
-can pause this timeout, which keeps their node's idle time at zero.
+A *round* is one attempt to run the workers on all nodes. ``WorkerMonitor`` connects the detectors in
+``agent.hangs`` to ``GroupLoop``. They post a ``Hang`` if one worker exceeds a timeout, and a ``Stall`` if the
+whole world makes no progress. This module turns both into the state machine's ``WorkerHangs``.
 """
 
 from __future__ import annotations
 
 import logging
-import struct
-import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from pathlib import Path
 from queue import SimpleQueue
 
-from procguard.agent.group import machine
+from procguard.agent.group import messages
 from procguard.agent.group.events import EventReporter
+from procguard.agent.group.idle_times import (
+    IdleTimeExchange,
+)
 from procguard.agent.hangs.collector import ExchangeFn
 from procguard.agent.hangs.investigator import Investigator, Stall
 from procguard.agent.hangs.liveness import Hang, Liveness, SharedDetector
@@ -33,20 +33,10 @@ from procguard.process.health.process_tree import owner_of
 from procguard.report.console.launch import log_lines
 from procguard.report.console.wording import event_line
 from procguard.report.facts import Awaited
-from procguard.system.threads import JobThread
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
 
 _log = logging.getLogger(__name__)
 
-IDLE_REPORT = struct.Struct(">Qd?")
-"""A node's report: round number, idle time in seconds, and a flag that asks all nodes to report too."""
-STILL_REPORT = struct.Struct(">dd")
-"""Follows ``IDLE_REPORT``: how long the node's workers have stood still, and their startup limit.
-
-Earlier releases omit one or both.
-"""
-EXCHANGE_PERIOD = 2
-"""How often the nodes exchange idle times, in multiples of ``HangDetector.interval_s``."""
 STRAGGLER_HINT = "It stays in the job; `procguard drain` moves a host's ranks to a spare"
 
 
@@ -112,6 +102,7 @@ class WorkerMonitor:
             self._world.begin_round(self._state.round, self._state.group.workers, self._state.hostname)
 
     def check(self, *, is_round_active: bool) -> None:
+        """Poll all detectors, and print their warnings about slow ranks. Call this periodically."""
         self.liveness.check(self._state.pids)
         self.hook.repair()
         self.reporter.poll()
@@ -130,7 +121,7 @@ class WorkerMonitor:
         """Return the rank that the others are waiting for. Thread-safe."""
         return self._world.awaited() if self._world and self._state.pids else None
 
-    def on_hang(self, hang: Hang, workers: Workers) -> machine.WorkerHangs | None:
+    def on_hang(self, hang: Hang, workers: Workers) -> messages.WorkerHangs | None:
         """Handle the timeout of a single worker.
 
         Return an event for the agent, unless a warning is enough or the process belongs to no running worker.
@@ -146,9 +137,8 @@ class WorkerMonitor:
         if rank is None:  # the hung process has already exited, or does not belong to a worker
             return None
         path = self._state.save_stacks(rank, hang.stacks)
-        text = (
-            f"local rank {rank} {hang.why} (on {self._state.hostname}{f', stacks: {path}' if path else ''})"
-        )
+        stacks = f", stacks: {path}" if path else ""
+        text = f"local rank {rank} {hang.why} (on {self._state.hostname}{stacks})"
         if hang.is_report_only:
             if hang.why:
                 _log.warning("%s", text)
@@ -158,9 +148,9 @@ class WorkerMonitor:
         if hang.timer is not None:
             self.investigator.capture_before_stop(self._state.pids, CancelKind.WORKERS_HUNG)
             workers.signal(hang.timer.signal, rank)
-        return machine.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_uninterruptible=hang.is_stuck)
+        return messages.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_uninterruptible=hang.is_stuck)
 
-    def on_stall(self, stall: Stall) -> machine.WorkerHangs | None:
+    def on_stall(self, stall: Stall) -> messages.WorkerHangs | None:
         """Handle a timeout or a deadlock: mark the blamed workers as hung, and return an event.
 
         Return None if ``stall`` is from an earlier round, if all workers have exited, or if a restart has
@@ -171,12 +161,11 @@ class WorkerMonitor:
         if stall.round is not self._state.round or not running:
             return None
         nodes = stall.round.nodes
-        ends = stall.deadlock.links if stall.deadlock else ()
+        broken_links = stall.deadlock.links if stall.deadlock else ()
         is_repeated = stall.diagnosis.summary == self.investigator.previous_summary
-        if ends and is_repeated and self._hangs.last_step is None:
-            return (
-                None  # neither end could be replaced, so wait for the link instead of using up the restarts
-            )
+        if broken_links and is_repeated and self._hangs.last_step is None:
+            # Neither end could be replaced, so wait for the link instead of using up the restarts.
+            return None
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
             self._state.mark_hung(rank, stall.why, timer_expired=False)
@@ -191,11 +180,11 @@ class WorkerMonitor:
             stall.diagnosis.culprits,
             deadlock_hosts=stall.diagnosis.hosts if stall.deadlock else None,
         )
-        if not ends:
-            return machine.WorkerHangs(min(hung), text)
+        if not broken_links:
+            return messages.WorkerHangs(min(hung), text)
         self.investigator.record_broken_links(stall.diagnosis)
-        links = tuple((nodes[first].name, nodes[second].name) for first, second in ends)
-        return machine.WorkerHangs(min(hung), text, origin=FailureOrigin(links=links))
+        links = tuple((nodes[first].name, nodes[second].name) for first, second in broken_links)
+        return messages.WorkerHangs(min(hung), text, origin=FailureOrigin(links=links))
 
     def record_exits(self) -> None:
         """Pass the workers' exits to the root cause analysis.
@@ -208,64 +197,3 @@ class WorkerMonitor:
         hung = self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
         self.investigator.record_exits(own, self._state.finished - hung)
-
-
-class IdleTimeExchange:
-    """Exchanges idle times between nodes, so that progress on any node resets the progress timeout on all.
-
-    To limit traffic, the nodes publish empty messages until one of them has been idle for a quarter of the
-    timeout. That node then asks all nodes to publish their idle times.
-    """
-
-    def __init__(self, hangs: SharedDetector, exchange_values: ExchangeFn) -> None:
-        self._hangs = hangs
-        self._exchange_values = exchange_values
-        self._thread = JobThread("procguard-nodes")
-        self._exchanging: Future[None] | None = None
-        self._next_exchange_at = 0.0
-        self._should_publish = self._has_reached_server = False
-
-    def check(self, round_number: int) -> None:
-        """Start an exchange in the background if it is time for one. Call this periodically."""
-        now = time.monotonic()
-        if now >= self._next_exchange_at and (self._exchanging is None or self._exchanging.done()):
-            self._next_exchange_at = now + EXCHANGE_PERIOD * self._hangs.interval_s
-            self._exchanging = self._thread.submit(lambda: self.exchange(round_number))
-
-    def exchange(self, round_number: int) -> None:
-        with self._hangs as detector:
-            (idle_s, is_requesting) = detector.local_idle_s()
-            still_s = detector.local_still_s()
-            startup_limit_s = detector.startup_limit_s
-        note = (
-            IDLE_REPORT.pack(round_number, idle_s, is_requesting)
-            + STILL_REPORT.pack(still_s, startup_limit_s)
-            if is_requesting or self._should_publish or startup_limit_s
-            else b""
-        )
-        values = self._exchange_values("progress", note)
-        if values is None:
-            # The rendezvous server is unreachable, so the idle times of the other nodes are unknown. Assume
-            # that those nodes are making progress, to avoid reporting a false hang.
-            with self._hangs as detector:
-                detector.update_global_still_s(0.0)
-                if self._has_reached_server:
-                    detector.update_global_idle_s(0.0)
-            return
-        notes = [
-            IDLE_REPORT.unpack_from(value)
-            + STILL_REPORT.unpack_from(value + bytes(STILL_REPORT.size), IDLE_REPORT.size)
-            for value in values
-            if len(value) >= IDLE_REPORT.size
-        ]
-        notes = [note for note in notes if note[0] == round_number]
-        self._should_publish = any(note[2] for note in notes)
-        self._has_reached_server = True
-        if notes:
-            with self._hangs as detector:
-                detector.update_global_idle_s(min(note[1] for note in notes))
-                detector.update_global_still_s(min(note[3] for note in notes))
-                detector.adopt_startup_limit(max(note[4] for note in notes))
-
-    def close(self) -> None:
-        self._thread.close(0.0, cancel=True)

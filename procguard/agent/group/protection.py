@@ -1,4 +1,10 @@
-"""Notices that ``--checkpoint-dir`` protects nothing, or that a restart fails before it can resume."""
+"""Warns if ``--checkpoint-dir`` protects nothing, or if a restart fails before it can resume.
+
+The option alone saves nothing: the script needs a ``Checkpointer``, or a trainer that ``--auto-prepare``
+finds. Until a worker uses the directory, ``GroupLoop`` has ``ProtectionWatch`` collect ``Evidence`` about
+local rank 0, from which ``advice`` chooses the fix. The *hook* is the code that the launcher loads into each
+Python worker through ``PYTHONPATH``.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +70,7 @@ def advice(evidence: Evidence, *, auto_prepare: bool) -> str:
 
 
 class ProtectionWatch:
-    """Also passes the workers' own warnings to the console. Use it only from the agent's thread."""
+    """Shows warnings about unsaved state, including the workers' own. Use it only from the agent's thread."""
 
     def __init__(
         self,
@@ -84,23 +90,27 @@ class ProtectionWatch:
         self._evidence = Evidence()
         self._began_at: float | None = None
         self._poll_at = 0.0
-        self._has_warned = self._has_explained = False
+        self._has_warned = False
+        self._has_explained = False
 
     def stop_watching(self) -> None:
-        """Call for adopted workers, which have named their directory to an earlier launcher."""
+        """Stop looking for an unused directory. Adopted workers have named theirs to an earlier launcher."""
         self._is_watching = False
 
     def check_final_step(self, step: int) -> None:
-        """Call after a success. Warns if the workers have left an older snapshot as the final state."""
+        """After a success at ``step``, warn if the workers have left an older snapshot as the final state."""
         newest = self._snapshots.newest_snapshot()
-        if newest is not None and newest[0] < step and not (self._plan.replicas or self._state.was_spare):
+        if newest is None:
+            return
+        saved_step, _ = newest
+        if saved_step < step and not (self._plan.replicas or self._state.was_spare):
             self._console.set_warning(
                 "final checkpoint",
-                f"The steps after {newest[0]} are not saved, because the last training was not completed",
+                f"The steps after {saved_step} are not saved, because the last training was not completed",
             )
 
     def check(self, *, has_finished: bool = False) -> None:
-        """Call periodically, and at the end."""
+        """Update the warnings. Call this periodically, and at the end."""
         for topic, text in self._snapshots.warnings.copy().items():
             self._console.set_warning(topic, text)
         if edited := self._sources.take_warning():
@@ -116,7 +126,8 @@ class ProtectionWatch:
             lacks_hook = self._evidence.lacks_hook or not self._hook.sockets_by_pid(0)
             self._evidence = self._evidence._replace(has_finished=True, lacks_hook=lacks_hook)
         elif 0 in self._state.pids and now >= self._poll_at:
-            self._poll_at, self._began_at = now + POLL_S, self._began_at or now
+            self._poll_at = now + POLL_S
+            self._began_at = self._began_at or now
             self._examine(self._state.pids[0], now - self._began_at)
         else:
             return
@@ -127,7 +138,10 @@ class ProtectionWatch:
             self._console.set_warning(TOPIC, f"{NOTHING_SAVED}.")
 
     def explain_failure(self) -> None:
-        """Call once the workers of a failed attempt have exited."""
+        """Print a hint, once, if the script has failed before it began to load the saved state.
+
+        Call once the workers of a failed attempt have exited.
+        """
         failures = list(self._state.failures().values())
         recorder = self._console.recorder
         if self._plan.replicas or self._has_explained or self._snapshots.has_begun_resume or not failures:
@@ -139,8 +153,11 @@ class ProtectionWatch:
             self._has_explained = True
             log_lines([event_line(None, FAILED_BEFORE_RESUME)])
 
-    def _examine(self, worker: int, running_s: float) -> None:
-        with_torch = {_own_pid(pid) for pid in (worker, *descendants(worker)) if _has_torch(pid)} - {None}
+    def _examine(self, worker_pid: int, running_s: float) -> None:
+        """Update the evidence from a worker's process tree."""
+        with_torch = {_own_pid(pid) for pid in (worker_pid, *descendants(worker_pid)) if _has_torch(pid)} - {
+            None
+        }
         hooked = self._hook.sockets_by_pid(0)
         self._evidence = Evidence(
             has_torch=self._evidence.has_torch or bool(with_torch),
@@ -157,7 +174,9 @@ def _own_pid(pid: int) -> int | None:
     """Return the ID by which a process knows itself, which differs in a container, or None after its exit."""
     status = _read(f"{pid}/status")
     found = re.search(rb"^NSpid:.*\b(\d+)$", status, re.MULTILINE)
-    return int(found[1]) if found else pid if status else None
+    if found:
+        return int(found[1])
+    return pid if status else None
 
 
 def _read(path: str) -> bytes:

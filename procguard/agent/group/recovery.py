@@ -1,4 +1,10 @@
-"""Collects this node's facts for the recovery policy, and applies its decisions to the snapshots."""
+"""Collects this node's facts for the recovery policy, and applies its decisions to the snapshots.
+
+While the workers run, ``GroupLoop`` has ``Recovery`` fill in an ``AttemptReport``, which the node takes to
+the next rendezvous. The new round comes with the policy's ``Decision``, for example to pause, to resume from
+older state, or to end the job. If the rendezvous makes none, the same policy (``lighthouse.recovery``) runs
+here.
+"""
 
 from __future__ import annotations
 
@@ -71,13 +77,14 @@ class Recovery:
     def _begin_attempt(self) -> None:
         self._report = AttemptReport(self._limits)
         self._began_at = time.monotonic()
-        self._first_step_at = self._loading_since = inf
+        self._first_step_at = inf
+        self._loading_since = inf
         self._oom_kill_at = -inf
 
     # --- while the workers run ---
 
     def observe(self) -> None:
-        """Call before each event."""
+        """Record the workers' progress and any OOM kill. Call this before each event."""
         now = time.monotonic()
         report = self._report
         with self._hangs as detector:
@@ -92,6 +99,7 @@ class Recovery:
             self._oom_kill_at = now
 
     def workers_stopping(self) -> None:
+        """Blame the attempt's end on a lack of memory, if an OOM kill has just preceded it."""
         if time.monotonic() - self._oom_kill_at < OOM_DELAY_S and self._snapshots.is_in_use:
             self._report = self._report._replace(ran_out_of_memory=True)
 
@@ -99,7 +107,10 @@ class Recovery:
         self._report = self._report._replace(has_nan=True)
 
     def workers_stopped(self) -> None:
-        """Only the policy may distrust a snapshot, so what the launcher saves next is the newest one."""
+        """Record whether the attempt has loaded a snapshot, and keep trusting that snapshot.
+
+        Only the policy may distrust a snapshot, so what the launcher saves next is the newest one.
+        """
         has_resumed = self._snapshots.set_trust(is_trusted=True) and self._snapshots.has_begun_resume
         self._report = self._report._replace(has_resumed=has_resumed)
 
@@ -121,6 +132,7 @@ class Recovery:
     # --- between attempts ---
 
     def final_report(self) -> AttemptReport:
+        """Complete and return the report on the attempt that has ended."""
         self.observe()
         recorder = self._console.recorder
         gradients = self._snapshots.nan_gradients.copy()
@@ -164,11 +176,12 @@ class Recovery:
         return decide(attempt, Cluster()).decision
 
     def begin_pause(self, seconds: float) -> None:
+        """Start the pause before a restart, and write the newest snapshot meanwhile."""
         self._pause_ends_at = time.monotonic() + seconds
         self._snapshots.save_between_attempts(frees_memory=self.decision.frees_memory)
 
     def pause_left_s(self) -> float:
-        """Return when to ask again, or 0 if the workers may start."""
+        """Return the seconds until the next check, or 0 if the pause and its write have ended."""
         return max(self._pause_ends_at - time.monotonic(), SAVE_POLL_S if self._snapshots.is_saving else 0.0)
 
     def workers_starting(self) -> None:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 
 from procguard.agent.checks.node import NodeChecks
 from procguard.agent.checks.readiness import Readiness
-from procguard.agent.group import machine
-from procguard.agent.group.machine import Outcome, OutcomeKind
+from procguard.agent.group import messages
+from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.workers.event_lines import EventLines
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous, SharedDecisions
@@ -38,7 +38,7 @@ class RendezvousCalls:
         self,
         rendezvous: Rendezvous,
         readiness: Readiness,
-        post: Callable[[machine.Event], None],
+        post: Callable[[messages.Event], None],
         events: EventLines,
         checks: NodeChecks | None = None,
     ) -> None:
@@ -69,12 +69,16 @@ class RendezvousCalls:
     def allow_exclusion(
         self, find_origin: Callable[[], FailureOrigin | None], hand_over: Callable[[], None]
     ) -> None:
-        """Set the calls that run between two rounds, on the background thread."""
+        """Set the callbacks with which the lighthouse can replace a faulty node.
+
+        ``find_origin`` returns where the last failure began, and ``hand_over`` saves this node's snapshot if
+        it is excluded. Both run between two rounds, on the background thread.
+        """
         self._find_origin = find_origin
         if self._lighthouse:
             self._lighthouse.hand_over = hand_over
 
-    def pending_drain(self, *, are_workers_stopping: bool) -> machine.RoundCanceled | None:
+    def pending_drain(self, *, are_workers_stopping: bool) -> messages.RoundCanceled | None:
         """Return the cancellation of the running round, if a drain has caused it.
 
         The workers can learn of a drain from their peers before this launcher does. To tell that from the end
@@ -97,20 +101,21 @@ class RendezvousCalls:
         self._thread.call(self._join)
 
     def report_failure(self, text: str, kind: CancelKind, origin: FailureOrigin | None = None) -> None:
+        """Cancel the round because local workers have failed, and post ``FailureReported``."""
         self._has_failed = True
         if origin and self._lighthouse:
             self._lighthouse.record_origin(origin)
         self._thread.call(
-            lambda: self._post(machine.FailureReported(self._rendezvous.workers_failed(text, kind)))
+            lambda: self._post(messages.FailureReported(self._rendezvous.workers_failed(text, kind)))
         )
 
     def restart_for(self, purpose: str) -> None:
-        """Use instead of ``report_failure`` if the restart must not count. Also posts ``FailureReported``."""
+        """Cancel the round without counting a failure, and post ``FailureReported``."""
 
         def restart() -> None:
             if self._planned:
                 self._planned.restart_for(purpose)
-            self._post(machine.FailureReported(may_restart=True))
+            self._post(messages.FailureReported(may_restart=True))
 
         self._thread.call(restart)
 
@@ -142,11 +147,15 @@ class RendezvousCalls:
         self._thread.close(CLOSE_TIMEOUT_S)
 
     def _join(self) -> None:
-        checks, has_failed, self._has_failed = self._checks, self._has_failed, False
+        """Check this node, wait for a round, and post ``Joined`` or ``NotJoined``."""
+        checks = self._checks
+        has_failed = self._has_failed
+        self._has_failed = False
         try:
-            if why := self._readiness.await_ready() or (
-                checks and checks.before_round(has_failed=has_failed)
-            ):
+            why = self._readiness.await_ready()
+            if not why and checks:
+                why = checks.before_round(has_failed=has_failed)
+            if why:
                 self._retire(why)
                 return
             if self._lighthouse and (origin := self._find_origin()):
@@ -158,31 +167,31 @@ class RendezvousCalls:
             if checks and (why := checks.before_workers(joined)):
                 self._retire(why)
                 return
-            self._post(machine.Joined(joined))
+            self._post(messages.Joined(joined))
             # The machine ignores cancellations until it receives ``Joined``, so repeat any that it missed.
             if self._rendezvous.cancel_reason():
                 self._post_cancellation()
         except RendezvousClosed as error:
             self._post(
-                machine.NotJoined(
+                messages.NotJoined(
                     str(error), OutcomeKind.SUCCEEDED if error.succeeded else OutcomeKind.FAILED
                 )
             )
         except Exception as error:  # noqa: BLE001 - a custom rendezvous may raise anything
             self.error = error
-            self._post(machine.NotJoined(str(error)))
+            self._post(messages.NotJoined(str(error)))
         finally:
             self.is_joining = False
 
     def _post_cancellation(self) -> None:
         self._post(self._cancellation())
 
-    def _cancellation(self) -> machine.RoundCanceled:
-        return machine.RoundCanceled(self._rendezvous.cancel_reason(), *self._rendezvous.cancel_cause())
+    def _cancellation(self) -> messages.RoundCanceled:
+        return messages.RoundCanceled(self._rendezvous.cancel_reason(), *self._rendezvous.cancel_cause())
 
     def _retire(self, why: str) -> None:
         self.error = NodeUnfit(f"this node is leaving the job: {why}")
-        self._post(machine.NotJoined(why, OutcomeKind.UNFIT))
+        self._post(messages.NotJoined(why, OutcomeKind.UNFIT))
 
     def _await_others(self, timeout_s: float) -> None:
         self._rendezvous.finished()
@@ -190,11 +199,11 @@ class RendezvousCalls:
             succeeded = self._rendezvous.all_finished(timeout_s)
         except Exception as error:  # noqa: BLE001 - re-raised by the agent's thread
             self.error = error
-            self._post(machine.OthersFinished(OutcomeKind.RENDEZVOUS_FAILED, str(error)))
+            self._post(messages.OthersFinished(OutcomeKind.RENDEZVOUS_FAILED, str(error)))
             return
         if not succeeded:
             if self._rendezvous.cancel_reason():
                 return  # the ``on_canceled`` callback posts ``RoundCanceled``
             self._exit_barrier_timed_out = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
-        self._post(machine.OthersFinished())
+        self._post(messages.OthersFinished())

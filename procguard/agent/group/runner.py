@@ -1,4 +1,9 @@
-"""Starts, adopts and stops the agent's workers in each rendezvous round, and displays their output."""
+"""Starts, adopts and stops the agent's workers in each rendezvous round, and displays their output.
+
+``GroupLoop`` calls ``WorkerRunner`` to perform its state machine's effects on the workers. The runner also
+owns what outlives a round: the snapshots in memory, and the standby from which a warm restart forks the
+workers.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from contextlib import ExitStack, closing, nullcontext
 from math import inf
 from signal import SIGINT
 
-from procguard.agent.group import machine
+from procguard.agent.group import messages
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.environment import SIGNALS_VARIABLE
 from procguard.agent.workers.event_lines import EventLines
@@ -67,12 +72,14 @@ class WorkerRunner:
                 WorkerOutput(state.group.spec, plan.log_line_prefix_template, state.hostname, link.streams)
             )
         )
-        self._stop = machine.StopWorkers("")
+        self._stop = messages.StopWorkers("")
         self._kill_at = -inf
         """The monotonic time at which a stop in progress escalates to SIGKILL."""
         self._killed_at = inf
+        """The earliest monotonic time at which the launcher may have sent SIGKILL in this round."""
 
     def _close_snapshots(self) -> None:
+        """Close the snapshot server, and pass the step at which a relaunch would resume to the console."""
         snapshots = self.snapshots
         console = self.preparation.link.console
         newest = snapshots.newest_snapshot()
@@ -80,7 +87,7 @@ class WorkerRunner:
         if snapshots.relaunch_step is not None and snapshots.training is not None:
             console.relaunch_step = snapshots.training.earlier_steps + snapshots.relaunch_step
         elif newest is not None and not self._state.was_spare:
-            console.saved_step = newest[0]
+            console.saved_step, _ = newest
 
     def use_standby(self, standby: Standby | None, preload: tuple[str, ...], stack: ExitStack) -> None:
         """Fork the workers from a process that has imported their packages. A spare already has one."""
@@ -145,19 +152,19 @@ class WorkerRunner:
             self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)
         except UsageError as error:
-            self._post(machine.NotStarted(str(error)))
+            self._post(messages.NotStarted(str(error)))
         # The log directory was writable earlier, so a failure to open the logs suggests a faulty node.
         except (NodeUnfit, OSError) as error:
-            self._post(machine.NotStarted(str(error), machine.OutcomeKind.NO_RESOURCES))
+            self._post(messages.NotStarted(str(error), messages.OutcomeKind.NO_RESOURCES))
 
-    def stop(self, stop: machine.StopWorkers, began_at: float) -> None:
+    def stop(self, stop: messages.StopWorkers, began_at: float) -> None:
         """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""
 
         def on_stopped(unkillable: list[int]) -> None:
             self._kill_at = -inf
             duration_ms = round((time.time() - began_at) * 1000, 3)
             self._events.status("STOPPED", duration_ms=duration_ms, because=stop.reason)
-            self._post(machine.WorkersStopped(tuple(unkillable)))
+            self._post(messages.WorkersStopped(tuple(unkillable)))
 
         reason = StopReason.SHUTDOWN if stop.is_final else StopReason.RECOVERY
         timeout_s = self._plan.restart_timeout

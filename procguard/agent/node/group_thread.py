@@ -1,4 +1,8 @@
-"""Runs one replica group on a thread of the launcher, with its own plan and environment variables."""
+"""Runs one replica group on a thread of the launcher, with its own plan and environment variables.
+
+``NodeLoop`` creates one ``GroupThread`` for each start of a group's *agent*, the loop that runs and restarts
+the group's workers. The thread converts the agent's result or exception into an exit code.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +138,8 @@ def group_variables(
     cleared = ["REPLICA_ID", health_port.PORT_ENV_VAR]
     if plan.external_lighthouse is None:  # the user's keys are for another lighthouse
         cleared.append("PROCGUARD_KEYS")
-    variables = {name: "" for name in cleared if name in inherited} | {
+    variables = {name: "" for name in cleared if name in inherited}
+    variables |= {
         **plan_variables(plan),
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),
         "PROCGUARD_JOB_ID": plan.run_id,

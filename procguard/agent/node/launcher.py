@@ -1,6 +1,7 @@
 """``procguard-run --replicas``: joins the job, waits for a node rank, and then runs the node's ``loop``.
 
-A node that loses its rank to a spare becomes a spare itself.
+A *spare* is a node without a rank. A node that loses its rank to a spare becomes a spare itself. A node is
+*late* if the user has named its launch, and that launch has already finished. It then exits without training.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from dataclasses import replace
 from functools import partial
 from queue import Empty, Queue
 
-from procguard.agent.discovery.hosting_thread import LINGER_S, OPEN_TO_ALL, POLL_S, HostingThread, recording
+from procguard.agent.discovery.directory_report import recording
+from procguard.agent.discovery.hosting_thread import LINGER_S, OPEN_TO_ALL, POLL_S, HostingThread
 from procguard.agent.discovery.replicas import finished_outcome, has_finished, start_hosting
-from procguard.agent.group.loop import handled_signals
+from procguard.agent.group.signals import handled_signals
 from procguard.agent.node.group_thread import group_variables
 from procguard.agent.node.loop import NodeLoop, Reporter
 from procguard.agent.node.machine import is_spare_released, presence_after, spare_exit_code, unsaved_warning
@@ -48,6 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 Pause = Callable[[float], None]
+"""Sleeps for some seconds, and raises ``SignalException`` on a stop signal."""
 
 
 class _JoinAgain(Exception):
@@ -170,6 +173,7 @@ def _run_groups(
     facts: FactCollector,
     standbys: Sequence[Standby] = (),
 ) -> int | None:
+    """Run the node's loop. Return its exit code, or None if another node has taken this node's rank."""
     with ExitStack() as stack:
         transport = ZmqMemberTransport(
             address.host, address.port, hosting.keys if hosting else _load_keys(plan)
@@ -181,6 +185,7 @@ def _run_groups(
 
 
 def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:
+    """Return the exit code of a node that has arrived after its launch finished."""
     is_in_doubt = any(
         departure.exit_code != DONE and not departure.is_main for departure in deciders(outcome.departures)
     )
@@ -193,6 +198,7 @@ def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> i
 def _exit_as_spare(
     plan: JobPlan, outcome: OutcomeView, console: LaunchConsole, *, was_signaled: bool = False
 ) -> int:
+    """Report how the job has ended and return the exit code, or raise ``_JoinAgain`` to resume the job."""
     if (code := spare_exit_code(outcome, was_signaled=was_signaled)) is None:
         _log.warning("The other nodes were stopped at step %d, so this spare resumes the job", outcome.step)
         raise _JoinAgain
@@ -241,6 +247,9 @@ def _load_keys(plan: JobPlan) -> MemberKeys | None:
     for placement in plan.placements:
         with suppress(ConfigError):
             return member_keys(path, str(placement.replica))
-    with suppress(*([ConfigError] if plan.max_nodes == 1 else [])):
+    try:
         return member_keys(path, process_name(os.getpid()))
+    except ConfigError:
+        if plan.max_nodes != 1:
+            raise
     return None

@@ -1,4 +1,10 @@
-"""Performs the effects of the node's state machine, and exchanges its status with the lighthouse."""
+"""Performs the effects of the node's state machine, and exchanges its status with the lighthouse.
+
+With ``--replicas``, ``launcher`` runs one ``NodeLoop`` while the node has a rank. Each replica group on the
+node has an *agent*, a thread that runs its workers. The loop polls the agents' progress and their *departure
+files*, in which a trainer records why it has left the job. Exits of agents and signal numbers arrive through
+a queue.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 
 from procguard.agent.discovery.hosting_thread import HostingThread
-from procguard.agent.group.loop import handled_signals
+from procguard.agent.group.signals import handled_signals
 from procguard.agent.launch import run_group
 from procguard.agent.link import STDERR_FD, STDOUT_FD, GroupLink
 from procguard.agent.node import machine
@@ -91,7 +97,8 @@ class NodeLoop:
         self._group_console = GroupConsole(self._console, self._console.recorder, self._placements.keys())
         self._processes = stack.enter_context(ProcessManager())
         stack.callback(self._stop_groups)
-        self._began_at = self._logged_at = time.monotonic()
+        self._began_at = time.monotonic()
+        self._logged_at = self._began_at
         self._machine = NodeMachine(plan, list(self._placements), self._began_at)
 
     def run(self, reporter: Reporter, hosting: HostingThread | None) -> int | None:
@@ -180,13 +187,16 @@ class NodeLoop:
             self._machine.agent_exited(name, event.exit_code, event.text)
 
     def _on_signal(self, number: int) -> None:
-        """Runs on the signal-handling thread.
+        """Queue a signal, and stop the agents immediately unless it is only forwarded.
+
+        This runs on the signal-handling thread.
 
         A scheduler signals the workers too. The agents must hear of that before they see the workers exit.
         """
         self._inbox.put(number)
-        for thread in () if number in self._forwarded_signals else tuple(self._threads.values()):
-            thread.stop(number)
+        if number not in self._forwarded_signals:
+            for thread in tuple(self._threads.values()):
+                thread.stop(number)
 
     def _handle_signal(self, number: int) -> None:
         threads = [self._threads[name] for name in self._running]

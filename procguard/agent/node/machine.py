@@ -9,6 +9,9 @@ launcher falls back on the last outcome that it received.
 
 A job can appear to have ended and then continue, for example if one replica leaves early or the script has
 several training phases. A group that stops because the job appears to have ended is therefore only *on hold*.
+
+A *departure* records why and at which step a group has left the job. The *main process* is the one that saves
+the final model, so a job that has finished training succeeds only once that process has exited successfully.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from math import inf
 from typing import NamedTuple
 
 from procguard.agent.discovery.hosting import Hosting
-from procguard.agent.group.machine import RestartBudget
+from procguard.agent.group.restart_budget import RestartBudget
 from procguard.agent.plan import JobPlan
 from procguard.exit_codes import (
     DO_NOT_RETRY,
@@ -132,7 +135,7 @@ class _Group:
 
 
 class NodeMachine:
-    """The state machine. Feed it events, send ``report()`` to the lighthouse, and call ``step``."""
+    """One node's state machine. Feed it events, send ``report()`` to the lighthouse, and call ``step``."""
 
     def __init__(self, plan: JobPlan, groups: Sequence[str], now: float) -> None:
         self._plan = plan
@@ -142,16 +145,19 @@ class NodeMachine:
         }
         self.stop_timeout_s = plan.shutdown_timeout + AGENT_EXIT_GRACE_S
         self._serial = 1
+        """Counts changes to the groups. The lighthouse echoes it, which shows if a reply is current."""
         self._status: LaunchStatus | None = None
         self._last_known: LaunchStatus | None = None
         """The last lighthouse reply that included an outcome."""
         self._received_at = now
         self._suspensions = SuspensionDetector(now)
         self._signal: int | None = None
-        self._lost_steps_at_start = self._lost_steps_logged = 0
+        self._lost_steps_at_start = 0
+        self._lost_steps_logged = 0
         self._remarks: tuple[str, ...] = ()
         self._log_late_at: float | None = None
-        self._has_logged_unjoined = self._prepared_nothing = False
+        self._has_logged_unjoined = False
+        self._prepared_nothing = False
         self.has_forwarded_signal = False
         """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
@@ -169,7 +175,8 @@ class NodeMachine:
     def observe(self, name: str, status: AgentStatus) -> None:
         group = self._groups[name]
         if group.state in (_State.RUNNING, _State.STOPPING):
-            self._serial += status.departure != group.status.departure
+            if status.departure != group.status.departure:
+                self._serial += 1
             group.status = status
             if status.step is not None:
                 group.budget.record_progress()
@@ -179,13 +186,14 @@ class NodeMachine:
                 group.finish = status.departure
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
-        """Call this after passing the agent's last status to ``observe``."""
+        """Record an agent's exit. Pass its last status to ``observe`` first."""
         group = self._groups[name]
         group.was_stopped = group.state is _State.STOPPING
         group.state = _State.EXITED
         group.exit_code = exit_code
         group.exit_text = text
-        group.finish = None if exit_code == DONE else group.finish
+        if exit_code == DONE:
+            group.finish = None
         self._serial += 1
 
     def signaled(self, number: int) -> None:
@@ -194,12 +202,14 @@ class NodeMachine:
 
     def receive(self, status: LaunchStatus, now: float) -> None:
         self._received_at = now
-        if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
+        previous = self._status
+        if previous is not None and (status.epoch, status.serial) < (previous.epoch, previous.serial):
             return
         self._status = status
         if status.record is not None:
             if self._last_known is None:
-                self._lost_steps_at_start = self._lost_steps_logged = status.record.lost_steps
+                self._lost_steps_at_start = status.record.lost_steps
+                self._lost_steps_logged = status.record.lost_steps
             self._last_known = status
 
     def inherit(self, outcome: OutcomeView) -> None:
@@ -230,7 +240,10 @@ class NodeMachine:
 
     @property
     def final_step(self) -> int:
-        """A lighthouse that is lost near the end has not reported the steps that this node has finished."""
+        """The highest step that the lighthouse has reported, or at which a local group has finished.
+
+        A lighthouse that is lost near the end has not reported the steps that this node has finished.
+        """
         departures = [group.status.departure for group in self._groups.values()]
         finished = [
             departure.step
@@ -357,6 +370,7 @@ class NodeMachine:
             yield self._start(name, group)
 
     def _handle_exit(self, name: str, group: _Group, view: OutcomeView | None) -> Iterator[Effect]:
+        """Restart an agent that has exited, put it on hold, or mark it as done."""
         if self._signal is not None or (group.exit_code == DONE and not group.was_stopped):
             self._set_state(group, _State.DONE)
             return
@@ -386,7 +400,9 @@ class NodeMachine:
         return group.status.has_final_result or group.exit_code in _FINAL_EXIT_CODES
 
     def _start(self, name: str, group: _Group) -> Effect:
-        group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1
+        group.state = _State.RUNNING
+        group.status = AgentStatus()
+        group.starts = group.starts + 1
         group.exit_code = DONE
         group.was_stopped = False
         self._serial += 1
@@ -465,6 +481,7 @@ class NodeMachine:
         ]
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
+        """Log the job's result and exit. A model that may be unsaved changes the exit code."""
         view = view or self.outcome
         has_left = view.outcome is JobOutcome.RUNNING and self._plan.max_nodes > 1
         if self._prepared_nothing and code == DONE:
@@ -498,7 +515,7 @@ def unsaved_warning(view: OutcomeView, groups: Sequence[str] = (), *, is_named_l
         groups or [departure.group for departure in deciders(view.departures) if departure.exit_code != DONE]
     )
     culprit = f"replica {names}" if names else "the main process"
-    how = " with a new PROCGUARD_LAUNCH_ID" * is_named_launch
+    how = " with a new PROCGUARD_LAUNCH_ID" if is_named_launch else ""
     return Log(
         f"Training finished at step {view.step}, but {culprit} did not exit successfully afterward, so the "
         f"final model may not be saved. Run the command again{how} to save it from the last checkpoint",

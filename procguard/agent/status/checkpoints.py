@@ -1,4 +1,8 @@
-"""Finds the checkpoints of a launch in its directory, because any process on any node can publish one."""
+"""Finds the checkpoints of a launch in its directory, because any process on any node can publish one.
+
+``FactCollector`` polls this for the job's report. It reads from the newest checkpoint back to one that is
+already known or precedes the launch, and then counts the new ones from the oldest on.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ def with_new_checkpoints(
             found.append(facts.checkpoint)
             break
         with suppress(Damaged, UsageError, msgspec.ValidationError):
-            at, number = directory.published_at(step), directory.number_of(step)
+            at = directory.published_at(step)
+            number = directory.number_of(step)
             # A value that is out of range would make the whole record unreadable.
             found.append(
                 msgspec.convert({"step": earlier_steps + step, "at": at, "number": number}, resolved(Saved))
@@ -42,9 +47,13 @@ def with_new_checkpoints(
     for checkpoint in reversed(found):
         if checkpoint.at >= launched_at and checkpoint not in listed:
             # The numbers also count the checkpoints that were deleted between two polls.
-            before = previous.number if previous else 0 if began_empty else checkpoint.number
-            is_next_training = previous is not None and previous.step <= earlier_steps > 0
-            written += max(1, checkpoint.number - (0 if is_next_training else before))
+            if previous is None:
+                number_before = 0 if began_empty else checkpoint.number
+            elif earlier_steps > 0 and previous.step <= earlier_steps:
+                number_before = 0  # the script's next training has its own numbers
+            else:
+                number_before = previous.number
+            written += max(1, checkpoint.number - number_before)
             listed = (*listed, checkpoint)[-CHECKPOINTS_MAX:]
         previous = checkpoint
     newest = previous if found or earlier_steps else None

@@ -1,6 +1,8 @@
 """Keeps the ``Facts`` of the job's record current. It only reads, on its own threads, and signals no worker.
 
-Only the node that writes the record polls the storage and the lighthouse.
+The *record* is the file from which ``procguard status`` and the job's report are made. Its facts include the
+nodes, the newest snapshot and the checkpoints. Each source has its own thread: this node, the storage and the
+lighthouse. Only the node that writes the record polls the last two.
 """
 
 from __future__ import annotations
@@ -50,7 +52,9 @@ CLOSE_TIMEOUT_S = 3.0
 
 
 class FactCollector:
-    """Close it after the snapshot servers, which may write a last checkpoint.
+    """Polls for facts and passes them to the recorder, until it is closed.
+
+    Close it after the snapshot servers, which may write a last checkpoint.
 
     Attributes:
         groups: this node's groups, by replica.
@@ -80,7 +84,10 @@ class FactCollector:
         self._threads.append(start_thread("procguard-facts", self._watch_lighthouse, connect, job_id))
 
     def accept_stop_requests(self, stop: Callable[[], object]) -> None:
-        """For a job on one node that has no lease. Another thread calls ``stop``."""
+        """Watch the checkpoint directory for an operator's request to stop the job.
+
+        This is for a job on one node that has no lease. Another thread calls ``stop``.
+        """
 
         def on_request() -> None:
             assert self._listener is not None
@@ -215,7 +222,10 @@ def one_world_collector(plan: JobPlan, link: GroupLink, rendezvous: object) -> F
 
 
 def script_name(plan: JobPlan) -> str:
-    """Never return an argument, or the ``repr`` of a callable, because either can hold a secret."""
+    """Return the name of the job's script or function.
+
+    Never return an argument, or the ``repr`` of a callable, because either can hold a secret.
+    """
     entrypoint = plan.script[0] if plan.script else plan.entrypoint
     if isinstance(entrypoint, str):
         return clipped(os.path.basename(entrypoint))

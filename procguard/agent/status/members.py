@@ -10,6 +10,7 @@ Hosts = tuple[str, ...]
 
 
 def nodes_and_spares(job: JobView) -> tuple[Hosts, Hosts]:
+    """Return the hosts that train, and those that wait as spares. ``job.run`` is its rendezvous, if any."""
     alive = [member for member in job.members if member.state <= MemberState.SUSPECT and member.ranks]
     if job.run is None:
         return tuple(dict.fromkeys(rank.process.host for replica in alive for rank in replica.ranks)), ()
@@ -28,9 +29,9 @@ def awaited_rank(job: JobView, now: float) -> Awaited | None:
     member = alive.get(health.waited_for[0])
     if member is None or not member.ranks:
         return None
+    # Prefer a silent rank, and then one that is not itself waiting for its peers.
     rank = max(
-        member.ranks,
-        key=lambda replica: (replica.suspect, replica.phase not in (Phase.QUORUM, Phase.COLLECTIVE)),
+        member.ranks, key=lambda rank: (rank.suspect, rank.phase not in (Phase.QUORUM, Phase.COLLECTIVE))
     )
     since = now - (health.commit_age_s or health.in_state_s)
     detail = "it sends no heartbeats" if rank.suspect else ""

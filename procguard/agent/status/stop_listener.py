@@ -22,7 +22,7 @@ POLL_S = 2.0
 
 
 class StopListener:
-    """Has its own thread, so that a hung directory blocks nothing else.
+    """Polls for the request's file on its own thread, so that a hung directory blocks nothing else.
 
     Args:
         directory: returns the checkpoint directory, or an empty string while there is none to poll.

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from procguard.admin.query import Observer
-from procguard.agent.discovery import hosting
+from procguard.agent.discovery import hosting, hosting_types
 from procguard.agent.discovery.hosting_thread import CLOSE_TIMEOUT_S, RECONNECT_S, UNUSED_S
 from procguard.env import Address
 from procguard.lighthouse.lease import append_lease, read_lease
@@ -46,7 +46,7 @@ class HostingLoop:
         reported_directory: the checkpoint directory that the workers have reported.
     """
 
-    def __init__(self, launcher: HostingNode, settings: hosting.Settings, directory: str) -> None:
+    def __init__(self, launcher: HostingNode, settings: hosting_types.Settings, directory: str) -> None:
         self._launcher, self._host, self._site = launcher, launcher.host, launcher.site
         self._clock = launcher.host.clock
         self.state = hosting.Hosting(settings, directory, self._clock.now)
@@ -109,17 +109,17 @@ class HostingLoop:
         while self._inbox:
             self._inbox.popleft()(self._clock.now)
 
-    def _perform(self, effect: hosting.Effect, now: float) -> None:
-        if isinstance(effect, hosting.Send):
+    def _perform(self, effect: hosting_types.Effect, now: float) -> None:
+        if isinstance(effect, hosting_types.Send):
             known = self._connections.get(effect.address)
             observer = known[0] if known else self._connect(effect.address)
             self._connections[effect.address] = observer, now
             observer.send(effect.message)
-        elif isinstance(effect, hosting.Log):
+        elif isinstance(effect, hosting_types.Log):
             self._launcher.cluster.line(f"{self._launcher.name}: {effect.text}")
         elif self._is_closed:
             return
-        elif isinstance(effect, hosting.AccessLease):
+        elif isinstance(effect, hosting_types.AccessLease):
             self._storage.call(partial(self._access, effect))
         else:
             self._launcher.start_lighthouse(effect.after_epoch)
@@ -131,7 +131,7 @@ class HostingLoop:
 
         return Observer(MemberEnd(*self._site.route(self._host, address), on_input), RECONNECT_S)
 
-    def _access(self, effect: hosting.AccessLease) -> None:
+    def _access(self, effect: hosting_types.AccessLease) -> None:
         directory: Any = SharedStorage(self._host.mount)
         record = effect.record and replace(effect.record, address=str(self._host.address))
         try:

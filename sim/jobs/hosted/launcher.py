@@ -7,8 +7,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from procguard.agent.discovery.hosting import Settings
 from procguard.agent.discovery.hosting_thread import LINGER_S
+from procguard.agent.discovery.hosting_types import Settings
 from procguard.agent.node.loop import NodeLoop
 from procguard.agent.node.machine import (
     AGENT_EXIT_GRACE_S,

@@ -13,13 +13,9 @@ from procguard.agent.discovery.hosting import (
     READ_S,
     RENEWALS_MISSED_MAX,
     VALID_S,
-    AccessLease,
     Hosting,
-    Log,
-    Send,
-    Settings,
-    StartLighthouse,
 )
+from procguard.agent.discovery.hosting_types import AccessLease, Log, Send, Settings, StartLighthouse
 from procguard.env import Address
 from procguard.errors import LighthouseUnreachable, RendezvousClosed, UsageError
 from procguard.wire.lease_record import LeaseRecord

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from procguard.agent.group.events import EventReporter
-from procguard.agent.group.machine import RoundCanceled
+from procguard.agent.group.messages import RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.spec import Diagnosis
 from procguard.client.rendezvous.rounds import Node, Round

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from procguard.agent.checks.readiness import Readiness
-from procguard.agent.group import machine
+from procguard.agent.group import messages
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.workers.event_lines import EventLines
 from procguard.client.rendezvous.rounds import Round
@@ -38,12 +38,12 @@ class CanceledDuringJoin(StandaloneRendezvous):
 
 
 def test_a_round_canceled_during_join_emits_the_joined_event_before_the_canceled_event() -> None:
-    posted: list[machine.Event] = []
+    posted: list[messages.Event] = []
     readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, None, {})
     rendezvous = CanceledDuringJoin()
     calls = RendezvousCalls(rendezvous, readiness, posted.append, events)
     calls.join()
     calls._thread.close(DEADLINE_S)
     rendezvous.leave()
-    assert isinstance(posted[-2], machine.Joined)
-    assert posted[-1] == machine.RoundCanceled("node b is gone")
+    assert isinstance(posted[-2], messages.Joined)
+    assert posted[-1] == messages.RoundCanceled("node b is gone")

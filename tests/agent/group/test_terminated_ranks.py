@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from procguard.agent.group.events import EventReporter
-from procguard.agent.group.machine import RoundCanceled
+from procguard.agent.group.messages import RoundCanceled
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.spec import Diagnosis
 from procguard.report.console import groups

@@ -13,7 +13,7 @@ import time
 import psutil
 import pytest
 
-from procguard.agent.group.monitor import IdleTimeExchange
+from procguard.agent.group.idle_times import IdleTimeExchange
 from procguard.wire.progress_messages import Report
 from tests.agent.hangs.virtual_time import Detector
 from tests.harness.waiting import until

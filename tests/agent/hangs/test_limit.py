@@ -11,8 +11,10 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from procguard.agent.group.machine import GroupMachine, Observed, RestartBudget
-from procguard.agent.group.monitor import IDLE_REPORT, IdleTimeExchange
+from procguard.agent.group.idle_times import IDLE_REPORT, IdleTimeExchange
+from procguard.agent.group.machine import GroupMachine
+from procguard.agent.group.messages import Observed
+from procguard.agent.group.restart_budget import RestartBudget
 from procguard.agent.hangs.limit import Activity
 from procguard.agent.hangs.probe import positions
 from procguard.agent.plan import JobPlan

@@ -6,7 +6,7 @@ import pytest
 
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.options import parse
-from procguard.agent.group import machine
+from procguard.agent.group import machine, messages
 from procguard.agent.workers.warm_policy import Duty, Facts, WarmPolicy, rest_s, uses_standby
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.wire.recovery_messages import Decision
@@ -102,19 +102,19 @@ def test_the_standby_rests_only_if_it_competes_for_a_cpu():
 @pytest.mark.parametrize(
     ("event", "is_retried"),
     [
-        (machine.WorkerHangs(0, "hangs"), True),
-        (machine.WorkerHangs(0, "hangs", is_uninterruptible=True), False),
-        (machine.RoundCanceled("a peer failed", CancelKind.WORKER_FAILED), True),
-        (machine.RoundCanceled("a node was lost", CancelKind.NODE_LOST), False),
-        (machine.Signaled(15), False),
+        (messages.WorkerHangs(0, "hangs"), True),
+        (messages.WorkerHangs(0, "hangs", is_uninterruptible=True), False),
+        (messages.RoundCanceled("a peer failed", CancelKind.WORKER_FAILED), True),
+        (messages.RoundCanceled("a node was lost", CancelKind.NODE_LOST), False),
+        (messages.Signaled(15), False),
     ],
 )
 def test_a_failure_on_trial_is_retried_instead_of_reported(event, is_retried):
     group = machine.GroupMachine(plan_of("--max-restarts=1"))
-    group.step(machine.Joined(Round(2, 1, 0, (Node("a", "a", 1),), "a", 1)))
-    group.observed = machine.Observed(is_on_trial=True)
+    group.step(messages.Joined(Round(2, 1, 0, (Node("a", "a", 1),), "a", 1)))
+    group.observed = messages.Observed(is_on_trial=True)
     kinds = set(map(type, group.step(event)))
-    assert (machine.RetryCold in kinds, machine.ReportFailure in kinds) == (is_retried, False)
+    assert (messages.RetryCold in kinds, messages.ReportFailure in kinds) == (is_retried, False)
     if is_retried:
-        assert group.step(machine.WorkersStopped()) == ()
-        assert group.step(machine.FailureReported(may_restart=True)) == (machine.Join(),)
+        assert group.step(messages.WorkersStopped()) == ()
+        assert group.step(messages.FailureReported(may_restart=True)) == (messages.Join(),)
