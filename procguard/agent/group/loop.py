@@ -26,6 +26,7 @@ from procguard.agent.checks.readiness import Readiness
 from procguard.agent.discovery.directory_report import recording
 from procguard.agent.discovery.torch_rendezvous import TorchRendezvous
 from procguard.agent.group import messages
+from procguard.agent.group.checkpoint_search import CheckpointSearch
 from procguard.agent.group.lighthouse_state import LighthouseState
 from procguard.agent.group.machine import GroupMachine, Phase
 from procguard.agent.group.messages import Outcome, OutcomeKind
@@ -117,6 +118,7 @@ class GroupLoop:
         self._outcome: Outcome | None = None
         self._recovery: Recovery | None = None
         """None for a replica."""
+        self._search = CheckpointSearch()
         self._save_at = inf
         self._lighthouse_state = LighthouseState(self._state, self._console)
         self._wait_log = WaitLog()
@@ -229,6 +231,8 @@ class GroupLoop:
         if not (plan.replicas or self._link.replica):
             self._recovery = Recovery(plan, self._hangs, self._runner.snapshots, self._console)
             stack.callback(self._recovery.close)
+            if plan.checkpoint_dir and plan.resets_restarts:
+                self._search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
         if uses_standby(plan):
             self._runner.use_standby(self._standby, self._preload or (), stack)
         return record
@@ -443,18 +447,19 @@ class GroupLoop:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
         if self._recovery:
             self._recovery.observe()
-        is_relaunch = self._recovery is not None and self._recovery.has_earlier_checkpoint
+        is_searching = self._search.is_pending
         self._machine.observed = messages.Observed(
             has_stepped,
             steps.stalled_count_after_failure,
             steps.high_water_mark,
             has_snapshot=not self._machine.needs_snapshot
-            or is_relaunch
+            or self._search.may_resume
             or snapshots.has_saved(has_stepped=has_stepped),
             is_stop_requested=is_stop_requested,
             drain=drain,
             has_job_ended=self._link.has_job_ended,
             reached_limit=self._recovery.reached_limit if self._recovery else "",
+            is_searching=is_searching,
         )
         obstacle = self._machine.restart_obstacle
         if warm := self._runner.warm:

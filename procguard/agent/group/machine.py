@@ -45,6 +45,7 @@ from procguard.agent.group.messages import (
     RestartRequested,
     RetryCold,
     RoundCanceled,
+    SearchEnded,
     ShowCancellation,
     Signaled,
     StartWorkers,
@@ -108,7 +109,9 @@ class GroupMachine:
         self._is_stopped = True
         self._was_signaled = False
         self._may_restart: bool | None = True
-        """None while ``ReportFailure`` is pending."""
+        """None while ``ReportFailure`` is pending or postponed."""
+        self._postponed_report: ReportFailure | None = None
+        """A failure that allows a restart only if the search finds a checkpoint."""
         self._outcome: Outcome | None = None
         """The outcome to report once the workers have stopped."""
         self._failure = ""
@@ -148,6 +151,8 @@ class GroupMachine:
                 yield from self._round_canceled(event)
             case RestartRequested():
                 yield from self._restart_requested(event.why)
+            case SearchEnded():
+                yield from self._search_ended()
             case Signaled():
                 yield from self._signaled(event.number)
             case _:
@@ -312,6 +317,9 @@ class GroupMachine:
         self._failure = text
         if not may_restart:
             self._outcome = Outcome(OutcomeKind.FAILED, text)
+        elif self._lacks_snapshot() and self.observed.is_searching:
+            self._may_restart = None
+            self._postponed_report = ReportFailure(text, kind, origin)
         elif self._lacks_snapshot():
             self._may_restart = False
         else:
@@ -320,6 +328,18 @@ class GroupMachine:
             # collective until the round is canceled.
             yield ReportFailure(text, kind, origin)
         yield StopWorkers(text, is_final=not may_restart, kind=kind)
+
+    def _search_ended(self) -> Iterator[Effect]:
+        """Decide about a failure that has occurred during the search for a checkpoint."""
+        report = self._postponed_report
+        self._postponed_report = None
+        if report is None or self._outcome is not None:
+            return
+        if self._lacks_snapshot():
+            self._may_restart = False
+            yield from self._restart_or_end()
+        else:
+            yield report
 
     def _retry_cold(self, why: str) -> Iterator[Effect]:
         """Restart in new processes, because forking them from the standby may have caused the failure."""

@@ -57,6 +57,8 @@ class Observed(NamedTuple):
     warm_difference: str = ""
     reached_limit: str = ""
     """Without replicas, the option that would end the job if the workers failed now."""
+    is_searching: bool = False
+    """Whether an earlier launch's checkpoint may yet be found, which would count as ``has_snapshot``."""
 
 
 # --- events ---
@@ -78,6 +80,11 @@ class Joined:
 @dataclass(frozen=True, slots=True)
 class PauseEnded:
     """The result of ``Pause``."""
+
+
+@dataclass(frozen=True, slots=True)
+class SearchEnded:
+    """The search for an earlier launch's checkpoint has ended. ``Observed`` has its result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +183,7 @@ Event = (
     Ready
     | Joined
     | PauseEnded
+    | SearchEnded
     | Adopted
     | NotJoined
     | NotStarted

@@ -10,24 +10,18 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import suppress
 from math import inf
 
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.plan import JobPlan
 from procguard.client.rendezvous.rounds import Round
-from procguard.errors import ProcGuardError
 from procguard.lighthouse.recovery.limits import limit_on_failure
 from procguard.lighthouse.recovery.nodes import Cluster
 from procguard.lighthouse.recovery.policy import Attempt, decide
 from procguard.process.oom import OomWatch
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import event_line
-from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.finished import has_finished
 from procguard.snapshots.server.core import SnapshotServer
-from procguard.snapshots.storage.locations import locate
-from procguard.system.threads import start_thread
 from procguard.wire.recovery_messages import AttemptReport, Decision
 from procguard.wire.rendezvous_messages import COLD_RETRY
 
@@ -60,16 +54,6 @@ class Recovery:
         self._round: Round | None = None
         self._pause_ends_at = 0.0
         self._begin_attempt()
-        self.has_earlier_checkpoint = False
-        """Whether a restart could resume even if the first attempt fails before it has loaded anything."""
-        if plan.checkpoint_dir and plan.resets_restarts:
-            start_thread("procguard-recovery", self._find_checkpoint, plan.checkpoint_dir)
-
-    def _find_checkpoint(self, name: str) -> None:
-        with suppress(OSError, ProcGuardError):  # the workers explain what is wrong with the directory
-            directory = CheckpointDirectory(locate(name))
-            newest = directory.steps()[:1]
-            self.has_earlier_checkpoint = bool(newest) and not has_finished(directory, newest[0])
 
     def close(self) -> None:
         self._oom.close()

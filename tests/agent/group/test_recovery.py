@@ -132,5 +132,40 @@ def test_nodes_of_different_releases_are_named_and_do_not_wait_indefinitely(job)
 @pytest.mark.slow
 def test_a_relaunch_that_fails_before_its_resume_is_restarted(job):
     save(str(job.directory / "run"), step=5)
-    script = "import os, time; time.sleep(1); assert int(os.environ['TORCHELASTIC_RESTART_COUNT'])"
+    script = "import os; assert int(os.environ['TORCHELASTIC_RESTART_COUNT'])"
     assert job.launch(script, "--checkpoint-dir=run").wait() == 0, job.logs()
+
+
+# Its read of the directory ends only after the failed workers have been stopped, or never.
+LATE_READ = """
+import threading
+from procguard.agent.command_line.cli import main
+from procguard.agent.group import checkpoint_search, recovery
+
+may_read = threading.Event()
+
+def locate(name, original=checkpoint_search.locate):
+    may_read.wait()
+    return original(name)
+
+def workers_stopped(self, original=recovery.Recovery.workers_stopped):
+    original(self)
+    if not {hangs}:
+        may_read.set()
+
+checkpoint_search.TIMEOUT_S = 1.0 if {hangs} else 1000.0
+checkpoint_search.locate = locate
+recovery.Recovery.workers_stopped = workers_stopped
+main()
+"""
+
+
+@pytest.mark.parametrize(
+    ("has_checkpoint", "hangs", "code"), [(True, False, 0), (False, False, 1), (True, True, 0)]
+)
+def test_an_early_failure_awaits_slow_storage_but_not_hung_storage(job, has_checkpoint, hangs, code):
+    if has_checkpoint:
+        save(str(job.directory / "run"), step=5)
+    script = "import os; assert int(os.environ['TORCHELASTIC_RESTART_COUNT'])"
+    launcher = (sys.executable, "-c", LATE_READ.format(hangs=hangs))
+    assert job.launch(script, "--checkpoint-dir=run", launcher=launcher).wait() == code, job.logs()
