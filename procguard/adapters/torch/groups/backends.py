@@ -1,4 +1,7 @@
-"""The Gloo backend, and the helpers that it shares with NCCL's. Every blocking call has a timeout."""
+"""The Gloo backend, and the helpers that it shares with NCCL's. Every blocking call has a timeout.
+
+``ProcessGroupGloo`` creates one backend per quorum, for the all-reduces between replicas.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,10 @@ class GlooBackend:
 
 
 def _all_done(keep_alive: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
-    """``keep_alive`` stops a PyTorch thread from freeing the tensors, which aborts an exiting interpreter."""
+    """Return whether all futures have completed.
+
+    ``keep_alive`` stops a PyTorch thread from freeing the tensors, which aborts an exiting interpreter.
+    """
     return all(future.done() for future in futures)
 
 
@@ -96,7 +102,8 @@ def check_gloo_interfaces() -> list[str]:
     """Return the interfaces in GLOO_SOCKET_IFNAME. Raises ``ConfigError`` for one that does not exist."""
     names = [name.strip() for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name.strip()]
     for name in names:
-        if name.partition(":")[0] not in (known := [interface for _, interface in socket.if_nameindex()]):
+        known = [interface for _, interface in socket.if_nameindex()]
+        if name.partition(":")[0] not in known:
             raise ConfigError(f"GLOO_SOCKET_IFNAME names {name!r}, which does not exist; use one of {known}")
     return names
 

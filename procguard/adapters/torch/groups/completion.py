@@ -88,12 +88,13 @@ class CompletionWatcher:
         self._launched.put(None)
 
     def _run(self, on_start: Callable[[], None]) -> None:
+        """Report each operation's result until ``close``, and then outlast the abandoned operations."""
         on_start()
-        left: list[Operation] = []
+        abandoned: list[Operation] = []
         while (operation := self._launched.get()) is not None:
-            left = [item for item in left if not item.is_released()]
+            abandoned = [item for item in abandoned if not item.is_released()]
             if self._is_closed or not self._await(operation) or not operation.is_released():
-                left.append(operation)
+                abandoned.append(operation)
             del operation  # do not keep the operation's tensors alive while the queue is empty
         with interpreter_exit.delay():
             try:
@@ -101,10 +102,10 @@ class CompletionWatcher:
             except Exception:  # noqa: BLE001 # the backend is being discarded anyway
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
-            left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
+            abandoned += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
         backend_refs = [self._abort]
         self._abort = lambda: None
-        release_when(lambda: all(operation.is_released() for operation in left), backend_refs)
+        release_when(lambda: all(operation.is_released() for operation in abandoned), backend_refs)
 
     def _await(self, operation: Operation) -> bool:
         """Wait for an operation and report its result. Return False if the backend was closed first."""
@@ -180,7 +181,8 @@ class InterpreterExit:
         """
         with self._changed:
             is_too_late = self._is_exiting
-            self._busy += not is_too_late
+            if not is_too_late:
+                self._busy += 1
         if is_too_late:
             threading.Event().wait()
         try:

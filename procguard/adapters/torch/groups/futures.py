@@ -13,6 +13,8 @@ import torch
 
 
 class ManagedFuture(torch.futures.Future[Any]):
+    """A PyTorch future that completes with ``inner``."""
+
     def __init__(self, inner: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
         self._inner: Future[Any] | None = inner  # cleared on completion to break the reference cycle

@@ -48,6 +48,8 @@ RING_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64}
 
 
 class TorchWork(GroupWork[TorchQuorum]):
+    """The handle of a pending all-reduce, which can also wait on a CUDA stream."""
+
     def __init__(
         self, group: FencedGroup[TorchQuorum], quorum: TorchQuorum, future: Future[Any], waits: WaitHandles
     ) -> None:
@@ -64,7 +66,8 @@ class TorchWork(GroupWork[TorchQuorum]):
         return max(timedelta(0), limit - timedelta(seconds=time.monotonic() - began))
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        wait_briefly, self._wait_briefly = self._wait_briefly, None
+        wait_briefly = self._wait_briefly
+        self._wait_briefly = None
         if wait_briefly is not None and timeout != timedelta(0) and not self._future.done():
             wait_briefly()
         return super().wait(timeout)
@@ -193,7 +196,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         The check must precede the launch, because Gloo terminates the process if tensor sizes differ.
         """
         flats = task.payload.flats
-        (step, op, digest, _) = announcement
+        step, op, digest, _ = announcement
         quorum.register(task)
         if quorum.may_use_ring and flats and RING_DTYPES.issuperset([flat.dtype for flat in flats]):
             in_place = InPlace(step, op, digest, [flat.numpy() for flat in flats])
@@ -205,6 +208,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _announce(
         self, quorum: TorchQuorum, announcement: Announcement | InPlace, then: Callable[[], object]
     ) -> Future[Any] | None:
+        """Start a ring operation. Call ``then`` if it succeeds, and end the quorum if it fails."""
+
         def checked(future: Future[Any]) -> None:
             error = future.exception()
             if isinstance(error, CollectiveError):

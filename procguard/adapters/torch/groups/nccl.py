@@ -123,7 +123,8 @@ class NcclBackend:
         """
         stream = torch.cuda.current_stream(self._device)
         done = torch.cuda.Event()
-        ready = self._inputs_ready_event = stream.record_event()
+        ready = stream.record_event()
+        self._inputs_ready_event = ready
         kinds = {(flat.dtype, payload.op, flat.nbytes.bit_length()) for flat in payload.flats}
         is_new = not kinds <= self._seen_collective_kinds
         self._seen_collective_kinds |= kinds
@@ -167,6 +168,7 @@ class NcclBackend:
         ready: torch.cuda.Event,
         done: torch.cuda.Event,
     ) -> None:
+        """Queue the kernels on the caller's ``stream``, and watch them. Runs on the launching thread."""
         with interpreter_exit.delay(), self._watcher.launching():
             torch.cuda.set_device(self._device)
             works = []

@@ -45,6 +45,8 @@ class Backend(Protocol):
 
 
 class TorchQuorum(GroupQuorum):
+    """The backend and the pending collectives of one quorum."""
+
     def __init__(
         self, config: QuorumConfig, timeout_s: float, on_end: Callable[[], None] = lambda: None
     ) -> None:
@@ -88,7 +90,10 @@ class TorchQuorum(GroupQuorum):
         return WaitHandles()
 
     def _on_complete(self, task: Task, check: Future[Any] | None, problem: BaseException | None) -> None:
-        """A failure ends the quorum, because this rank is then out of sync."""
+        """Deliver the result of a collective that the backend has ended.
+
+        A failure ends the quorum, because this rank is then out of sync.
+        """
         if problem is None and check is not None:
             problem = check.exception()
         if problem is None:
@@ -102,7 +107,9 @@ class TorchQuorum(GroupQuorum):
         """Deliver the result to the caller, unless the task has already failed."""
         if not self.claim(task):
             return
-        payload, task.payload = task.payload, None  # free the payload even if the task is still referenced
+        # Free the payload even if the task is still referenced.
+        payload = task.payload
+        task.payload = None
         try:
             task.future.set_result(None if payload is None else payload.deliver())
         except Exception as problem:  # noqa: BLE001 # reported through the task's future
@@ -112,7 +119,8 @@ class TorchQuorum(GroupQuorum):
 
     def _fail(self, tasks: Sequence[Task], error: CollectiveError) -> None:
         with self._lock:
-            backend, self._backend = self._backend, None
+            backend = self._backend
+            self._backend = None
         for task in tasks:
             task.payload = None  # free the gradients even if the backend still references the task
         super()._fail(tasks, error)

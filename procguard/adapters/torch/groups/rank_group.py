@@ -42,7 +42,10 @@ def _spans_nodes() -> bool:
 
 
 def _new_group(size: int) -> Any:
-    """``new_group`` ignores Gloo's options, and reads only the environment."""
+    """Create a Gloo group of all ranks.
+
+    ``new_group`` ignores Gloo's options, and reads only the environment.
+    """
     variables = {}
     if _spans_nodes():
         variables = extra_gloo_environment(os.environ, has_gloo_group="gloo" in dist.get_backend_config())
@@ -73,7 +76,7 @@ class RankGroup:
         return self._begin_all_reduce(values, dist.ReduceOp.MAX)
 
     def begin_any(self, flags: Sequence[bool]) -> Callable[[], list[bool]]:
-        """Like ``begin_max``, for up to 63 flags.
+        """Start a logical OR of up to 63 flags, and return a function that waits for the result.
 
         They travel as one number, because Gloo passes each of a few numbers around its ring separately.
         """

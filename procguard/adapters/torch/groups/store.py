@@ -97,7 +97,10 @@ def missing_ranks(config: QuorumConfig) -> tuple[int, ...]:
 
 
 def _has_joined(config: QuorumConfig, rank: int) -> bool:
-    """Send an invalid handshake. Only a rank that has joined this quorum replies, even to reject it."""
+    """Return whether a rank has joined this quorum.
+
+    Send an invalid handshake. Only a rank that has joined this quorum replies, even to reject it.
+    """
     try:
         with socket.create_connection(split_handle(config.handles[rank]), PROBE_TIMEOUT_S) as sock:
             greet(sock, Kind.HELLO, replace(config, rank=-1))

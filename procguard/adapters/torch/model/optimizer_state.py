@@ -79,7 +79,10 @@ def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Colle
 
 
 def _reuse_groups(loaded: list[dict[str, Any]], before: list[dict[str, Any]]) -> None:
-    """A load creates new dictionaries, but the script may hold the old ones to set its learning rate."""
+    """Move the loaded hyperparameters into the parameter groups from before the load.
+
+    A load creates new dictionaries, but the script may hold the old ones to set its learning rate.
+    """
     for index, (new, old) in enumerate(zip(loaded, before, strict=False)):
         if new is not old:
             old.clear()
@@ -88,6 +91,7 @@ def _reuse_groups(loaded: list[dict[str, Any]], before: list[dict[str, Any]]) ->
 
 
 def _with_saved_dtypes(loaded: Any, saved: Any, cast: torch.dtype) -> Any:
+    """Return the nested state ``loaded``, with the ``saved`` version of each tensor that was cast."""
     if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
         was_cast = loaded.dtype == cast != saved.dtype and loaded.shape == saved.shape
         return saved.detach().to(loaded.device, copy=True) if was_cast else loaded

@@ -69,11 +69,15 @@ def describe(model: nn.Module) -> str:
 
 
 def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
-    """All ranks must call this. Raises if their models differ, or a gradient would not be fully averaged."""
+    """Determine how the replica's ranks divide the data, from the model's wrappers and sharding.
+
+    All ranks must call this. Raises if their models differ, or a gradient would not be fully averaged.
+    """
     if ranks == 1:
         return Parallelism(0, 1)
     descriptions = all_gather_values(describe(model))
-    if other := next((i for i, description in enumerate(descriptions) if description != descriptions[0]), 0):
+    other = next((i for i, description in enumerate(descriptions) if description != descriptions[0]), None)
+    if other is not None:
         raise UsageError(
             f"rank 0 has {descriptions[0]}, but rank {other} has {descriptions[other]}; prepare() requires "
             "the same model on all ranks. Wrap pipeline stages in ProcGuard's DistributedDataParallel"

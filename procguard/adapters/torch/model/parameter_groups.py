@@ -36,7 +36,8 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
     def add_param_group(param_group: dict[str, Any]) -> None:
         given = param_group["params"]
         if not isinstance(given, set):  # leave a set as it is, so that PyTorch still rejects it
-            param_group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
+            given = [given] if isinstance(given, torch.Tensor) else list(given)
+            param_group["params"] = given
         identities = {id(entry[1] if isinstance(entry, tuple) else entry) for entry in given}
         if identities in restored:
             restored.remove(identities)

@@ -14,7 +14,7 @@ pytest.importorskip("torch")
 import torch
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.replicas.manager.manager_checkpoints import _job_of
+from procguard.adapters.torch.replicas.manager.job_identity import job_of
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.snapshots import keeper
@@ -76,7 +76,7 @@ def test_the_launcher_learns_the_directory_even_if_the_lighthouse_is_unreachable
 def test_the_job_key_and_not_the_lighthouse_address_identifies_the_owner_of_a_directory(monkeypatch):
     def job(key, host, port):
         monkeypatch.setenv("PROCGUARD_JOB_KEY", key)
-        return _job_of(SimpleNamespace(job_id="default", lighthouse=Address(host, port)))
+        return job_of(SimpleNamespace(job_id="default", lighthouse=Address(host, port)))
 
     monkeypatch.setenv("PROCGUARD_LIGHTHOUSE_FILE", "lighthouse")
     assert job("a", "192.0.2.1", 1).is_same(job("a", "192.0.2.2", 2))

@@ -20,6 +20,8 @@ EPOCH_CACHE_SIZE = 2
 
 
 class BatchPosition(NamedTuple):
+    """Identifies one of a rank's batches."""
+
     share: int
     """The index of the share, counted from the start of the job."""
     part: int = 0
@@ -43,9 +45,11 @@ class BatchOrder(NamedTuple):
         return self.batch_size * self.batches_per_step * self.group_world_size
 
     def epochs_before(self, share: int) -> int:
+        """Return how many epochs are complete when ``share`` begins."""
         return share * self.share_size // self.dataset_size
 
     def batch_index(self, place: BatchPosition) -> int:
+        """Return the batch's index among the batches of all ranks, from the start of the job."""
         return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
 
     def samples(
@@ -61,6 +65,7 @@ class BatchOrder(NamedTuple):
         return found
 
     def after(self, place: BatchPosition, participants: int) -> BatchPosition:
+        """Return this rank's next position, if every step has ``participants`` replicas."""
         if place.part + 1 < self.batches_per_step:
             return BatchPosition(place.share, place.part + 1)
         return BatchPosition(place.share + participants)
@@ -113,5 +118,8 @@ class ReadAhead:
         self._in_flight.clear()
 
     def pop_arrived(self) -> BatchPosition:
-        """Call once per batch. Relies on the ``DataLoader`` yielding batches in the order requested."""
+        """Return the position of the batch that the ``DataLoader`` has just yielded.
+
+        Call once per batch. Relies on the ``DataLoader`` yielding batches in the order requested.
+        """
         return self._in_flight.popleft()

@@ -1,6 +1,9 @@
 """Assigns batches to a rank. They depend on the quorum, so fetching the first batch starts the step.
 
-A replica takes one share per step (see ``batch_order``), or any number with a fixed global batch size.
+The job's samples form one sequence, which ``batch_order`` cuts into equal *shares*. A replica takes one share
+per step, or any number with a fixed global batch size. A *place* is a batch's ``BatchPosition``. The schedule
+derives its position from the Manager's committed counters, so a discarded step's shares are assigned again.
+``ElasticSampler`` and ``StreamSchedule`` subclass it, and ``ElasticLoader`` calls ``take`` for each batch.
 """
 
 from __future__ import annotations
@@ -148,11 +151,13 @@ class BatchSchedule:
             )
 
     def take(self) -> BatchPosition:
+        """Return this rank's next position, and start a step for it if necessary."""
         self.begin()
         self._num_fetched += 1
         return self.step_places[self._num_fetched - 1]
 
     def after(self, place: BatchPosition, participants: int) -> BatchPosition:
+        """Predict the position that follows ``place``, for prefetching."""
         if self.global_batch is None:
             return self.order.after(place, participants)
         offset = self._share_offset
@@ -163,7 +168,10 @@ class BatchSchedule:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
     def is_serving_step(self) -> bool:
-        """A step that has not fetched a batch yet does not count, because it may belong to the next epoch."""
+        """Return whether a step is in progress and has fetched a batch.
+
+        A step that has not fetched a batch yet does not count, because it may belong to the next epoch.
+        """
         return (
             self._num_fetched > 0
             and self.manager.is_in_step()
@@ -171,6 +179,7 @@ class BatchSchedule:
         )
 
     def _enter_step(self) -> None:
+        """Divide a new step's shares among its replicas, and set the weight of this replica's gradients."""
         manager = self.manager
         number = manager.batch_number()
         if number is not None and not manager.is_participating():
@@ -178,7 +187,8 @@ class BatchSchedule:
                 ProcGuardError("this replica could not heal, and its samples would be skipped")
             )
         bad = self._bad_batches()
-        first = self._batches_committed_before_step = manager.batches_committed()
+        first = manager.batches_committed()
+        self._batches_committed_before_step = first
         self._assigned_step = manager.steps_begun()
         self._num_fetched = 0
         participants = max(1, manager.num_participants())
@@ -193,10 +203,11 @@ class BatchSchedule:
         def shares_of(batch_number: int) -> Sequence[int]:
             return self._divide(batch_number - first, participants)
 
-        self.own_shares = shares = range(0) if number is None else shares_of(number)
+        shares = range(0) if number is None else shares_of(number)
+        self.own_shares = shares
         self.contributes = bool(shares) and number not in bad
         if self.global_batch is not None or bad:
-            counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_step)) for bad_step in bad)
+            counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_number)) for bad_number in bad)
             weight = len(shares) / counted if self.contributes else 0.0
             loop_of(manager).contribution = Contribution(
                 self._assigned_step, weight, weight, self.global_batch is not None
@@ -229,6 +240,7 @@ class BatchSchedule:
         return bad
 
     def _check_last_step(self) -> None:
+        """Raise ``UsageError`` if the loop has left out batches of the previous step."""
         manager = self.manager
         if self._assigned_step and manager.steps_begun() != self._assigned_step:
             raise UsageError(

@@ -1,4 +1,8 @@
-"""Lets a user's sampler define the order. Every rank draws the whole epoch, so that it can load any batch."""
+"""Lets a user's sampler define the order. Every rank draws the whole epoch, so that it can load any batch.
+
+To *draw* an epoch is to run the sampler to its end, with seeds that depend only on the job's seed and the
+epoch. All ranks therefore get the same indices. ``ElasticSampler`` then looks up each batch by its position.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,9 @@ from procguard.adapters.torch.replicas.data.batch_order import EPOCH_CACHE_SIZE,
 from procguard.errors import UsageError
 
 LAZY_LENGTH_THRESHOLD = 1 << 28
+"""A longer ``RandomSampler`` with replacement is drawn lazily, in blocks."""
 LENGTH_MAX = 1 << 32
-"""An epoch must fit in memory. Only a long ``RandomSampler`` with replacement is drawn lazily, in blocks."""
+"""The limit for any other sampler, whose epoch must fit in memory."""
 LAZY_BLOCK_SIZE = 1 << 12
 
 
@@ -59,7 +64,8 @@ class CustomOrder:
             raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
         allowed = {1} | {layer.ranks for layer in sampler_chain(sampler) if isinstance(layer, RankShare)}
         for layer in sampler_chain(sampler):
-            if (ranks := getattr(layer, "num_replicas", getattr(layer, "num_processes", 1))) not in allowed:
+            ranks = getattr(layer, "num_replicas", getattr(layer, "num_processes", 1))
+            if ranks not in allowed:
                 raise UsageError(
                     f"{type(layer).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"
@@ -111,11 +117,11 @@ class CustomOrder:
         return None
 
     def items(self, epoch: int, seed: int) -> Iterable[Any]:
+        """Set the sampler's epoch and seed, and return it for one iteration."""
         for layer in sampler_chain(self.source):
             if isinstance(getattr(layer, "generator", None), torch.Generator):
-                if hasattr(
-                    layer, "set_epoch"
-                ):  # TRL's reseeds its generator only the first time for an epoch
+                # TRL's sampler reseeds its generator only the first time for an epoch.
+                if hasattr(layer, "set_epoch"):
                     layer.set_epoch(epoch)
                 layer.generator.manual_seed(seed)
             if hasattr(layer, "set_epoch"):
@@ -124,6 +130,7 @@ class CustomOrder:
         return items
 
     def indices(self, epoch: int, first: int, end: int) -> list[int]:
+        """Return the slice ``[first:end]`` of an epoch's dataset indices."""
         if self._is_lazy:
             end = min(end, self.length)
             size = len(self.source.data_source)
@@ -151,7 +158,8 @@ class CustomOrder:
                 if self.yields_batches:
                     batches = [list(batch) for batch in items]
                     bounds = np.cumsum([0, *map(len, batches)], dtype=np.int64)
-                    drawn, length = _Epoch(np.fromiter(chain(*batches), np.int64), bounds), len(batches)
+                    drawn = _Epoch(np.fromiter(chain(*batches), np.int64), bounds)
+                    length = len(batches)
                 else:
                     drawn = _Epoch(np.fromiter(items, np.int64), None)
                     length = len(drawn.indices)
@@ -166,6 +174,7 @@ class CustomOrder:
 
 
 def sampler_chain(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and those that it wraps, from the outside in."""
     while sampler is not None:
         yield sampler
         sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

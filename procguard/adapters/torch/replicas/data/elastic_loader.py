@@ -1,4 +1,9 @@
-"""``ElasticLoader``: a ``DataLoader`` wrapper that redistributes the data as replicas join and leave."""
+"""``ElasticLoader``: a ``DataLoader`` wrapper that redistributes the data as replicas join and leave.
+
+It connects three objects. The *sampler* (a ``BatchSchedule``) decides which batch positions this rank gets.
+The *source* loads the batch at a position, from a map-style dataset or a stream. ``EpochPasses`` decides when
+a loop over the loader ends, and whether it is empty because the job has already completed that epoch.
+"""
 
 from __future__ import annotations
 
@@ -196,6 +201,7 @@ class ElasticLoader:
         return self._batches(start)
 
     def _index(self, position: BatchPosition) -> int:
+        """Return the index that ``enumerate`` yields with a batch."""
         sampler = self.sampler
         order = self.sampler.order
         if self.is_streaming:
@@ -206,6 +212,7 @@ class ElasticLoader:
         )
 
     def _batches(self, start: int | None) -> Iterator[Any]:
+        """Yield the batches of one pass. Unless ``start`` is None, yield each with its index."""
         manager = self.sampler.manager
         position = self._loop.position
         by_next = internals.is_advanced_by_call()
@@ -241,6 +248,7 @@ class ElasticLoader:
         return [self._peeked[position] for position in places]
 
     def _read(self, position: BatchPosition) -> Any:
+        """Load a batch, or take it from the step's cache. Report its samples, even if loading fails."""
         if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
             self._peeked = {}
             self._peeked_at_step = step
@@ -256,7 +264,8 @@ class ElasticLoader:
             return self._peeked.setdefault(position, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
-                report(samples := self._source.sample_ids(position))
+                samples = self._source.sample_ids(position)
+                report(samples)
                 if recorder is not None:
                     recorder.on_read(samples)
 

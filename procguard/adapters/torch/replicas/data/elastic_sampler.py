@@ -1,4 +1,9 @@
-"""``ElasticSampler``: assigns each sample of an epoch to exactly one committed step."""
+"""``ElasticSampler``: assigns each sample of an epoch to exactly one committed step.
+
+``BatchSchedule`` decides which positions of the job's sample order a rank gets. This subclass turns them into
+dataset indices, by ProcGuard's own shuffling, by a user's sampler, or by an order that was passed to
+``follow``.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +70,8 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._make_permutations: Callable[[int], EpochPermutations] | None = None
         self._seeds: tuple[int | None, int] = None, seed
         """The ``order_seed`` and fallback seed that the current order was built from."""
-        self._own_seed = self._fallback_seed = seed
+        self._own_seed = seed
+        self._fallback_seed = seed
         self._permutations: EpochPermutations | None = None
         self._drawn_epoch = -1
 
@@ -99,6 +105,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
     def samples(self, place: BatchPosition) -> list[int]:
         """Return the dataset indices of a batch."""
         seed = self.order_seed
+        # A heal or a resume can replace the job's seed, so rebuild the order when that changes.
         if (seed, self._fallback_seed) != self._seeds and self._make_permutations is not None:
             self._seeds = (seed, self._fallback_seed)
             self._drawn_epoch = -1

@@ -1,4 +1,10 @@
-"""Runs ``ElasticLoader``'s loops: reports their events to the ``Position``, and carries out its effects."""
+"""Runs ``ElasticLoader``'s loops: reports their events to the ``Position``, and carries out its effects.
+
+A *pass* is one iteration over the loader. ``Position`` is the state machine that keeps the script's passes in
+step with the job's epoch after a restart or a heal. A *peek* is a batch that the script fetched only to
+inspect it, as in ``next(iter(loader))``. The *driver* exists only under a ``TrainingManager``, such as that
+of ``prepare()``.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +25,8 @@ _log = logging.getLogger(__name__)
 
 
 class EpochPasses:
+    """The epoch loop and the passes of one loader."""
+
     def __init__(self, schedule: BatchSchedule) -> None:
         self._schedule = schedule
         self._manager: Any = schedule.manager
@@ -27,6 +35,7 @@ class EpochPasses:
         self._driver = self._loop.driver
 
     def epochs(self, count: int) -> Iterator[int]:
+        """Yield the job's current epoch until it reaches ``count``, for ``ElasticLoader.epochs``."""
         schedule = self._schedule
         manager = self._manager
         has_warned = False
@@ -61,6 +70,11 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def run_pass(self, *, is_loop: bool, by_next: bool) -> Generator[BatchPosition, None, None]:
+        """Yield the batch positions of one pass.
+
+        ``is_loop`` is False if the script may want only one batch. ``by_next`` means that it calls
+        ``next()``.
+        """
         schedule = self._schedule
         manager = self._manager
         position = self._position
@@ -70,7 +84,8 @@ class EpochPasses:
         else:
             self.undo_peek(is_loop=is_loop)
         if is_loop:
-            requested, schedule.requested_epoch = schedule.requested_epoch, None
+            requested = schedule.requested_epoch
+            schedule.requested_epoch = None
             if self._driver and self._driver.skip_pass(schedule.epoch, requested):
                 return
         current = position.begin_pass(schedule.epoch, is_loop=is_loop)
@@ -109,6 +124,7 @@ class EpochPasses:
             self._apply((Effect.REWIND if manager.has_voted() else Effect.ABANDON,))
 
     def _should_continue(self, current: Pass) -> bool:
+        """Return whether the pass starts another step."""
         if not self._position.may_continue(current, self._schedule.epoch):
             return False
         if self._position.counting is Counting.MANAGED:

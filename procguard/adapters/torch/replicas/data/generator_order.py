@@ -1,4 +1,8 @@
-"""Reproduces the sample order of a ``DistributedSampler``, or of a ``DataLoader`` with a ``generator``."""
+"""Reproduces the sample order of a ``DistributedSampler``, or of a ``DataLoader`` with a ``generator``.
+
+``ElasticSampler.follow`` uses these orders, so that a job with replicas shuffles as the original script does.
+Unlike PyTorch's samplers, they can return any slice of any epoch.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,8 @@ class EpochStarts:
     def add(self, order: str, epoch: int, state: torch.Tensor) -> None:
         self._ahead[epoch] = state
         for reached in sorted(epoch for epoch in self._ahead if epoch <= self._schedule.epoch):
-            self._recorded[order] = reached, base64.b64encode(self._ahead.pop(reached).numpy()).decode()
+            reached_state = self._ahead.pop(reached)
+            self._recorded[order] = reached, base64.b64encode(reached_state.numpy()).decode()
 
     def find(self, order: str, after: int, up_to: int) -> tuple[int, torch.Tensor] | None:
         """Return the recorded epoch and its state, if the epoch is in this range."""
@@ -129,13 +134,14 @@ class GeneratorOrder:
             self._next_epoch = 0
             self._epochs = {}
         if self._starts and (found := self._starts.find(self._key, self._next_epoch, epoch)):
-            self._next_epoch = found[0]
+            self._next_epoch, state = found
             self._epochs = {}
-            self._generator.set_state(found[1])
+            self._generator.set_state(state)
 
     def _draw(self) -> torch.Tensor:
         generator = self._generator
         if self._seeds_workers and not (self._is_persistent and self._next_epoch):
+            # A DataLoader draws its workers' base seed from the same generator.
             torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
         order = torch.randperm(self._size, generator=generator, device="cpu")
         # RandomSampler draws and discards a second permutation in each epoch. Advance the generator likewise.

@@ -13,6 +13,8 @@ from procguard.errors import UsageError
 
 
 class GlobalBatch(NamedTuple):
+    """The size of a step, in *shares*. A share is one batch for each rank of a replica."""
+
     shares: int
 
     @classmethod
@@ -37,14 +39,18 @@ class GlobalBatch(NamedTuple):
 
     def shares_for(self, step: int, index: int, participants: int) -> range:
         """Split a step evenly among ``participants`` replicas, and return the shares of replica ``index``."""
-        each, extra = divmod(self.shares, participants)
-        first = step * self.shares + index * each + min(index, extra)
-        return range(first, first + each + (index < extra))
+        per_replica, extra = divmod(self.shares, participants)
+        first = step * self.shares + index * per_replica + min(index, extra)
+        count = per_replica + 1 if index < extra else per_replica
+        return range(first, first + count)
 
     def next_share(self, share: int, participants: int) -> int:
         """Return the same replica's next share after ``share``. It may belong to the next step."""
         step, offset = divmod(share, self.shares)
-        each, extra = divmod(self.shares, participants)
-        index = offset // (each + 1) if offset < extra * (each + 1) else (offset - extra) // each
+        per_replica, extra = divmod(self.shares, participants)
+        if offset < extra * (per_replica + 1):  # the first ``extra`` replicas have one more share
+            index = offset // (per_replica + 1)
+        else:
+            index = (offset - extra) // per_replica
         own = self.shares_for(step, index, participants)
         return share + 1 if share + 1 in own else own.start + self.shares

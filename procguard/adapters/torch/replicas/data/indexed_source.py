@@ -1,4 +1,9 @@
-"""Reads the batches of a map-style dataset. Keeps the prefetched ones that a new quorum may still need."""
+"""Reads the batches of a map-style dataset. Keeps the prefetched ones that a new quorum may still need.
+
+``ElasticLoader`` requests batches by position, which a ``DataLoader`` cannot do. So a copy of the user's
+loader gets ``ReadAhead`` as its batch sampler, which predicts the next positions. After a wrong prediction,
+the source redirects it, and reads until the wanted batch arrives.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ class IndexedSource:
         self._prefetched: dict[BatchPosition, Any] = {}
 
     def read(self, wanted: BatchPosition) -> Any:
+        """Return the batch at a position, and drop any prefetched batch before it."""
         epoch = self.sampler.epoch if self._restarts_workers else 0
         step = self.sampler.manager.current_step()
         if self._iterator_key != (epoch, self.sampler.order_seed):
@@ -124,6 +130,7 @@ class _SeededDataset:
 
 
 def _sampler_for(manager: Replica, loader: DataLoader[Any], **options: Any) -> ElasticSampler:
+    """Return an ``ElasticSampler`` with the loader's batch size and kind of order."""
     batches: Any = loader.batch_sampler
     dataset: Any = loader.dataset
     if batches is None:

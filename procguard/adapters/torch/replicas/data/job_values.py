@@ -1,4 +1,8 @@
-"""Exchanges values among all ranks of all replicas within a step. The result is None if the step fails."""
+"""Exchanges values among all ranks of all replicas within a step. The result is None if the step fails.
+
+Between replicas, there is only an all-reduce. To gather, each rank therefore fills its own slice of a zeroed
+tensor, and all take the maximum.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from procguard.adapters.torch.replicas.loop.state import loop_of
 
 
 def job_maximum(manager: Any, ranks_per_replica: int, values: torch.Tensor) -> torch.Tensor | None:
-    """Use ``MAX``, because ``SUM`` would double-count tensor-parallel ranks.
+    """Return the elementwise maximum over the job. ``SUM`` would double-count tensor-parallel ranks.
 
     The reduction within the replica includes an error flag, so that all its ranks return None together.
     """

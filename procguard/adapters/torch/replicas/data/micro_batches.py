@@ -78,9 +78,11 @@ class MicroBatches:
         Args:
             loss: the sum of the losses on which this rank called ``backward()`` in this step.
         """
-        return self._sum(loss, self.weight)[1]
+        _, total = self._sum(loss, self.weight)
+        return total
 
     def _sum(self, value: float | torch.Tensor, factor: float) -> tuple[float, float]:
+        """Return the mean of ``value * factor`` over this replica's ranks, and its sum over all replicas."""
         self._check_step()
         number = (
             float(value.detach() if isinstance(value, torch.Tensor) else value) * factor if factor else 0.0

@@ -1,4 +1,9 @@
-"""Keeps ``ElasticLoader`` from dividing a sampler among a replica's ranks if it has divided itself."""
+"""Keeps ``ElasticLoader`` from dividing a sampler among a replica's ranks if it has divided itself.
+
+A script's own sampler may already give each rank different batches. The ranks detect that by comparing
+checksums of their first batches. Each batch is then repeated once per rank, so that whichever copy
+``ElasticLoader`` assigns to a rank is the right one.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,10 @@ def _has_own_order(loader: Any) -> bool:
 
 
 def _checksum(batches: Any) -> int:
-    """Draw with one seed on all ranks, so that only a dependence on the rank makes a difference."""
+    """Return a checksum of a batch sampler's first batches.
+
+    Draw with one seed on all ranks, so that only a dependence on the rank makes a difference.
+    """
     found = [getattr(layer, "generator", None) for layer in sampler_chain(batches)]
     states = {
         generator: generator.get_state() for generator in found if isinstance(generator, torch.Generator)

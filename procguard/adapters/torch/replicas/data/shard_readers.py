@@ -1,4 +1,9 @@
-"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes."""
+"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes.
+
+``StreamSource`` calls ``seek`` and then ``read`` for each shard of a stream that a step needs. A shard is
+read in *blocks* of consecutive samples. A ``Cursor`` names a block, an offset in it, and the dataset's state
+at the block's start, from which any process can reopen the shard.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,10 @@ Key = tuple[int, int]
 
 
 class ShardReaders:
-    """Each open shard is read by one worker process, or by this process if ``num_workers`` is 0."""
+    """The open shards of one rank.
+
+    Each open shard is read by one worker process, or by this process if ``num_workers`` is 0.
+    """
 
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
         self._shards = shards
@@ -81,6 +89,7 @@ class ShardReaders:
         self._workers.clear()
 
     def _open_shard(self, epoch: int, cursor: Cursor) -> _OpenShard:
+        """Open a shard in the worker that has the fewest, and start that worker if necessary."""
         loader = self._loader
         key = (epoch, cursor.shard)
         size = self._shards.block_size
@@ -146,6 +155,8 @@ def _stop_at_exit(reference: weakref.ref[_WorkerProcess]) -> None:
 
 @dataclass
 class _OpenShard:
+    """The requested blocks of one shard, by number. ``fetch`` must be called in the blocks' order."""
+
     fetch: Callable[[int], Block | Future[Block]]
     next_block: int
     prefetch_blocks: int
@@ -164,6 +175,8 @@ class _OpenShard:
 
 
 class _Worker:
+    """The global state of a worker process. The functions below run there."""
+
     shards: Shards
     streams: dict[Key, ShardStream]
     initialize: Callable[[], None] | None = None
@@ -191,7 +204,8 @@ def _exit_with_parent(parent: int) -> None:
 
 
 def _read_in_worker(key: Key, start: Cursor | None) -> Block:
-    initialize, _worker.initialize = _worker.initialize, None
+    initialize = _worker.initialize
+    _worker.initialize = None
     if initialize is not None:
         initialize()
     if start is not None:

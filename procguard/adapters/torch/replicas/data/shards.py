@@ -112,7 +112,9 @@ class ShardStream:
             if "iterator" in saved:
                 self._iterator.load_state_dict(saved["iterator"])
         # As in torchdata, the dataset, its iterator or both may hold the state.
-        owners = {"dataset": dataset} | ({} if self._iterator is dataset else {"iterator": self._iterator})
+        owners = {"dataset": dataset}
+        if self._iterator is not dataset:
+            owners["iterator"] = self._iterator
         self._stateful = {key: owner for key, owner in owners.items() if _is_stateful(owner)}
         if not self._stateful:
             raise UsageError(
@@ -128,7 +130,7 @@ class ShardStream:
         with seeded(seed):
             samples = list(islice(self._iterator, size))
         first = self._block * size
-        self._block = self._block + 1
+        self._block += 1
         order = list(range(len(samples)))
         if self._shards.shuffles:
             np.random.RandomState(seed).shuffle(order)
@@ -153,20 +155,20 @@ def _is_stateful(owner: Any) -> bool:
     return hasattr(owner, "state_dict") and hasattr(owner, "load_state_dict")
 
 
-def _equal(one: Any, other: Any) -> bool:
+def _equal(left: Any, right: Any) -> bool:
     """Compare samples recursively. Objects of a type without ``__eq__`` are assumed to be equal."""
-    if isinstance(one, Mapping) and isinstance(other, Mapping):
-        return _equal(list(one.items()), list(other.items()))
-    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(map(_equal, one, other))
-    if type(one) is not type(other):
+    if isinstance(left, Mapping) and isinstance(right, Mapping):
+        return _equal(list(left.items()), list(right.items()))
+    if isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
+        return len(left) == len(right) and all(map(_equal, left, right))
+    if type(left) is not type(right):
         return False
-    if isinstance(one, (torch.Tensor, np.ndarray, float, np.floating)):
-        if np.shape(one) != np.shape(other):
+    if isinstance(left, (torch.Tensor, np.ndarray, float, np.floating)):
+        if np.shape(left) != np.shape(right):
             return False
-        same = (one == other) | ((one != one) & (other != other))  # noqa: PLR0124  # two NaNs are equal
+        same = (left == right) | ((left != left) & (right != right))  # noqa: PLR0124  # two NaNs are equal
         return bool(same.all() if hasattr(same, "all") else same)
-    if hasattr(one, "__dataclass_fields__"):
-        return all(_equal(getattr(one, name), getattr(other, name)) for name in one.__dataclass_fields__)
-    defines_equality = any("__eq__" in vars(kind) for kind in type(one).__mro__[:-1])
-    return not defines_equality or bool(one == other)
+    if hasattr(left, "__dataclass_fields__"):
+        return all(_equal(getattr(left, name), getattr(right, name)) for name in left.__dataclass_fields__)
+    defines_equality = any("__eq__" in vars(kind) for kind in type(left).__mro__[:-1])
+    return not defines_equality or bool(left == right)

@@ -34,6 +34,8 @@ class Position(NamedTuple):
 
 
 class Report(NamedTuple):
+    """The result of reading one lane."""
+
     samples: int
     cursor: Cursor | None
     """The lane's new cursor, or None if its shard is exhausted."""
@@ -73,6 +75,7 @@ class StepPlan:
         self._assign(missing)
 
     def _assign(self, missing: list[int]) -> None:
+        """Open shards for any free lanes, and divide the ``missing`` indices of the batch among the lanes."""
         self.reads = {}
         if not missing:
             return

@@ -1,4 +1,10 @@
-"""Reads an ``IterableDataset`` by a ``stream_plan``. The read position advances only when a step commits."""
+"""Reads an ``IterableDataset`` by a ``stream_plan``. The read position advances only when a step commits.
+
+``ElasticLoader`` uses this for streams. The stream is split into shards, and each open shard occupies a
+*lane*. In each step, all ranks derive the same plan from the committed position, read the lanes that supply
+their own samples, and exchange the lanes' new cursors. If a shard has run out, they repeat that for the
+missing samples. Every rank thus knows the whole position, and can continue any shard.
+"""
 
 from __future__ import annotations
 
@@ -29,31 +35,40 @@ SHARD_STRIDE = 10**9
 _log = logging.getLogger(__name__)
 
 
-class StreamSchedule(BatchSchedule):
-    _committed: tuple[int | None, Position] = (0, Position())
-    """The next step's number and starting position. A manual reset stores None, which matches any step."""
-    _pending: tuple[int, Position] | None = None
+class _StepStart(NamedTuple):
+    """A step's number and the position at which it begins. After a manual reset, None matches any step."""
 
-    def committed(self) -> tuple[int | None, Position]:
-        if self._pending is not None and self._pending[0] == self.manager.state_dict()["step"]:
+    step: int | None
+    position: Position
+
+
+class StreamSchedule(BatchSchedule):
+    """A schedule that also holds a stream's read position, which the Manager's counters do not determine."""
+
+    _committed = _StepStart(0, Position())
+    _pending: _StepStart | None = None
+
+    def committed(self) -> _StepStart:
+        """Return where the next step begins. Adopt the proposed position if its step has committed."""
+        if self._pending is not None and self._pending.step == self.manager.state_dict()["step"]:
             self._committed = self._pending
         return self._committed
 
     def propose(self, position: Position) -> None:
         """Stage a position that takes effect only if the current step commits."""
-        self._pending = self.manager.current_step() + 1, position
+        self._pending = _StepStart(self.manager.current_step() + 1, position)
 
     def restore(self, step: int | None, position: Position) -> None:
-        self._committed = (step, position)
+        self._committed = _StepStart(step, position)
         self._pending = None
 
     @property
     def epoch(self) -> int:
-        return self.committed()[1].epoch
+        return self.committed().position.epoch
 
     @property
     def step_ends_epoch(self) -> bool:
-        return self._pending is not None and self._pending[1].epoch > self._committed[1].epoch
+        return self._pending is not None and self._pending.position.epoch > self._committed.position.epoch
 
     @property
     def samples_per_epoch(self) -> int | None:
@@ -103,7 +118,8 @@ class StreamSource:
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""
-        self._last_read_attempt = self._epoch = 0
+        self._last_read_attempt = 0
+        self._epoch = 0
         loop_of(manager).register(manager, "stream", self)
 
     def read(self, place: BatchPosition) -> Any:
@@ -141,7 +157,10 @@ class StreamSource:
     def state_dict(self) -> dict[str, str]:
         """Return the committed position as a JSON string, which any checkpoint format can store."""
         step, (epoch, opened, cursors) = self.sampler.committed()
-        encoded = [[*cursor[:-1], base64.b64encode(cursor.state).decode()] for cursor in cursors]
+        encoded = [
+            [cursor.shard, cursor.block, cursor.offset, base64.b64encode(cursor.state).decode()]
+            for cursor in cursors
+        ]
         state = {"layout": self._layout, "step": step, "epoch": epoch, "opened": opened, "cursors": encoded}
         return {"stream": json.dumps(state)}
 
@@ -154,7 +173,8 @@ class StreamSource:
         try:
             state = json.loads(state_dict["stream"])
             cursors = [Cursor(*fields[:-1], base64.b64decode(fields[-1])) for fields in state["cursors"]]  # type: ignore[call-arg]
-            layout, step = state["layout"], state["step"]
+            layout = state["layout"]
+            step = state["step"]
             position = Position(state["epoch"], state["opened"], tuple(cursors))
         except (KeyError, TypeError, ValueError) as error:
             raise UsageError(
@@ -172,13 +192,17 @@ class StreamSource:
         return [self._samples[number] for number in numbers if number in self._samples]
 
     def _global_batch_indices(self, place: BatchPosition) -> range:
-        """Each rank's indices are contiguous, so that the rank reads from few shards."""
+        """Return the indices of a batch's samples within the step's global batch.
+
+        Each rank's indices are contiguous, so that the rank reads from few shards.
+        """
         order = self.sampler.order
         shares = self.sampler.step_shares
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
         return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
 
     def _read_step_samples(self) -> None:
+        """Read and exchange until the global batch is full, and propose the new position. Collective."""
         manager = self._manager
         order = self.sampler.order
         size = len(self.sampler.step_shares) * order.share_size
@@ -250,7 +274,7 @@ class StreamSource:
         updates = {}
         for lane, numbers in reads.items():
             before = cursors[lane]
-            (found, after) = results[lane]
+            found, after = results[lane]
             first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
             for number, (index, sample) in zip(numbers, found, strict=False):
                 if number in local_indices:
@@ -269,6 +293,8 @@ def _report(before: Cursor, update: Update) -> Report:
 
 
 class Update(NamedTuple):
+    """What a rank reports to all others about a lane that it has read."""
+
     samples: int
     is_short: bool
     """Whether the shard had fewer samples than requested."""

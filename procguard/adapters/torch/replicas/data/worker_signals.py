@@ -36,9 +36,13 @@ def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
 
 
 def _await_parent(pid: int) -> None:
-    """Exit with the training process too, because the launcher would wait for an orphan before a restart."""
+    """Exit this worker when the training process sends it SIGTERM.
+
+    Exit with the training process too, because the launcher would wait for an orphan before a restart.
+    """
     started_by = os.getppid()
     while os.getppid() == started_by:
-        if (received := signal.sigtimedwait({signal.SIGTERM}, POLL_S)) is not None and received.si_pid == pid:
+        received = signal.sigtimedwait({signal.SIGTERM}, POLL_S)
+        if received is not None and received.si_pid == pid:
             break
     os._exit(0)

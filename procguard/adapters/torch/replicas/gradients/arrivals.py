@@ -1,7 +1,12 @@
 """Records which parameters receive gradients, and calls Python only for those that need a decision.
 
-The hooks are chains of built-in iterators, so they run no Python code. A hook must accept the parameter,
-which ``next`` takes as its unused default. Parameters are identified by ``id``.
+A Python hook on every parameter would slow down the backward pass, but the DDP wrapper must act on only a few
+gradients, such as the last one of a bucket. It *mutes* the others, and collects them later with ``take``.
+
+Each parameter gets two hooks that run no Python code. The first appends it to a log. The second looks up its
+``id`` in a dict of the muted parameters. Only a miss enters Python, through ``__missing__``, which takes the
+parameter off the log and calls the listener. That second hook is ``next`` on a chain of built-in iterators. A
+hook must accept the parameter, which ``next`` takes as its unused default.
 """
 
 from __future__ import annotations
@@ -45,7 +50,9 @@ class Arrivals:
 
     def __init__(self, listener: Callable[[int], None]) -> None:
         self._log: list[torch.Tensor] = []
-        self._muted, self._nothing = (_Muted(weakref.WeakMethod(listener), self._log) for _ in range(2))
+        self._muted = _Muted(weakref.WeakMethod(listener), self._log)
+        self._nothing = _Muted(weakref.WeakMethod(listener), self._log)
+        """Stays empty, so that every lookup calls the listener."""
         self._muted_in: dict[Context, _Muted] = {}
         self._selected: set[int] = set()
         self._excepted: list[int] = []
@@ -69,7 +76,10 @@ class Arrivals:
             parameter.requires_grad_(is_trained)
 
     def _new_hooks(self, device: torch.device) -> list[Callable[[torch.Tensor], object]]:
-        """The second hook evaluates ``self._muted_in.get(context, self._nothing)[id(self._log[-1])]``."""
+        """Return the two hooks for the parameters on a device.
+
+        The second hook evaluates ``self._muted_in.get(context, self._nothing)[id(self._log[-1])]``.
+        """
         contexts = zip(iter(internals.current_backward, None), internals.stream_ids(device), strict=False)
         self._contexts[device] = contexts
         muted = map(self._muted_in.get, contexts, repeat(self._nothing))

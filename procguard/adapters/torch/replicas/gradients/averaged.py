@@ -56,14 +56,17 @@ class AveragedParameters:
         return None
 
     def including_frozen(self) -> list[torch.Tensor]:
-        return [each for reference in self._all.values() if (each := reference()) is not None]
+        parameters = [reference() for reference in self._all.values()]
+        return [parameter for parameter in parameters if parameter is not None]
 
     def others(self, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return those of ``parameters`` that this wrapper does not average."""
         if len(parameters) <= len(self.tensors) and all(map(is_, parameters, self.tensors)):
             return []
         return [parameter for parameter in parameters if id(parameter) not in self.ids]
 
     def flags(self) -> bytes:
+        """Return each parameter's ``requires_grad`` as a byte, for a replica that heals."""
         known = [reference() for reference in self._all.values()]
         return bytes([parameter is not None and parameter.requires_grad for parameter in known])
 

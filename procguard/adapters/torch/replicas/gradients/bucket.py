@@ -33,6 +33,8 @@ class Bucket:
 
     The flat tensor is laid out as ``[gradients | use counts | extras | padding]``.
     The use counts exist with ``tracks_use``, and count the ranks that had a gradient for each parameter.
+
+    The *extras* are numbers that ``Reduction`` sums over the replicas along with the gradients.
     """
 
     def __init__(
@@ -41,7 +43,8 @@ class Bucket:
         self.parameters = parameters
         self._use_counts_offset = sum(local(parameter).numel() for parameter in parameters)
         self._extras_offset = self._use_counts_offset + (len(parameters) if tracks_use else 0)
-        self.size = self._extras_end = self._extras_offset + num_extras
+        self._extras_end = self._extras_offset + num_extras
+        self.size = self._extras_end
         """The number of elements in ``flat``. Increase it before the first use to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self.large = {
@@ -50,7 +53,10 @@ class Bucket:
             if parameter.is_cpu and local(parameter).nbytes >= LARGE_BYTES
         }
         self.last = set(range(len(parameters)))
-        """All parameters at first. After a pass, the one that arrived last, and one that got no gradient."""
+        """The parameters that are likely to complete the bucket.
+
+        That is all of them at first. After a pass, it is the last to arrive, and one that got no gradient.
+        """
         self._unused: list[int] = []
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
@@ -63,6 +69,7 @@ class Bucket:
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
     def begin(self) -> None:
+        """Start a backward pass. If the script has kept an earlier gradient, leave the memory to it."""
         self._unused = []
         self._version = None
         for index, given in self._assigned_grads.items():
@@ -109,7 +116,8 @@ class Bucket:
         )
         with torch.no_grad():
             # If ``scale`` is 0, zero the gradients rather than multiplying them, because NaN * 0 is NaN.
-            if unused := absent if scale else indices:
+            unused = absent if scale else indices
+            if unused:
                 internals.zero_all([views[index] for index in unused])
                 self._unused += unused
             if scale and gradients:
@@ -126,6 +134,7 @@ class Bucket:
     def _copy(
         self, gradients: Mapping[int, torch.Tensor], moved: list[int], scale: float, *, is_whole: bool
     ) -> None:
+        """Write the scaled gradients to their views. Those in ``moved`` are not in the bucket yet."""
         assert self.flat is not None
         views = self._views
         if scale != 1 and self.flat.is_cpu and (self.large or not is_whole):
@@ -192,7 +201,8 @@ class Bucket:
     def discard_buffer(self, flat: torch.Tensor) -> None:
         """Stop using ``flat`` after an aborted reduction. Each gradient in it is replaced with zeros."""
         if self.flat is flat:
-            self.flat = self._version = None
+            self.flat = None
+            self._version = None
         lost = flat.untyped_storage().data_ptr()
         for index, parameter in enumerate(self.parameters):
             if parameter.grad is not None and local(parameter.grad).untyped_storage().data_ptr() == lost:
@@ -205,7 +215,8 @@ class Bucket:
             keep_freed_memory()
         offsets = accumulate([template.numel() for template in self._templates], initial=0)
         with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
-            flat = self.flat = torch.empty(self.size, dtype=first.dtype, device=first.device)
+            flat = torch.empty(self.size, dtype=first.dtype, device=first.device)
+            self.flat = flat
             self._views = [
                 flat.as_strided(template.size(), template.stride(), offset)
                 for template, offset in zip(self._templates, offsets, strict=False)

@@ -6,6 +6,15 @@ buckets depend only on the parameters, and all replicas reduce them in the same 
 
 A peer's failure never raises inside autograd. Instead, the affected gradients are zeroed, and
 ``should_commit`` returns False.
+
+A backward pass goes through three stages:
+
+1. ``Arrivals`` calls ``_on_gradient`` for the first gradient, which creates a ``Reduction``, and for each one
+   that may complete a bucket, which starts that bucket's all-reduce. The other gradients are *muted*: they
+   cost no Python call, and are recorded in bulk.
+2. At the end of the pass, ``_finish`` sends the remaining buckets and waits. A job with one process has
+   nothing to send, and uses a ``LocalPass`` instead.
+3. The Manager calls ``check_before_commit``, and after a commit the optimizer has ``on_commit`` called.
 """
 
 from __future__ import annotations
@@ -131,7 +140,9 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         # An inner torch DDP overwrites the gradients at the end of the backward pass.
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
         self._ranks_verified = self._spans_replica
-        self._reduction_started_step = self._reduction_finished_step = 0  # as ``manager.steps_begun()``
+        # These two identify a step as ``manager.steps_begun()`` does.
+        self._reduction_started_step = 0
+        self._reduction_finished_step = 0
         self._gave_gradients_to_frozen = False
         """A heal after the backward pass may unfreeze parameters, which then need the averaged gradients."""
         self._is_synchronizing = True
@@ -149,6 +160,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         loop_of(manager).models.add(manager, self, self._norms)
 
     def _install_hooks(self) -> None:
+        """Hook the parameters. A job with one process hooks only as many as it needs to notice a pass."""
         parameters = self._averaged.including_frozen()
         trained = self._averaged.tensors
         is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
@@ -160,6 +172,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._overlaps &= not self._is_alone
         self._arrivals = Arrivals(self._on_arrival)
         self._muted_accumulate = False
+        """Whether the muted gradients belong to a pass that only accumulates."""
         if self._may_miss_backward:  # a frozen parameter's hook costs nothing until it may be needed
             parameters = [trained[0], trained[-1], *self._averaged.others(parameters)]
         self._arrivals.hook(parameters)
@@ -176,7 +189,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients in a ``with`` block. The first ``backward`` after it averages the sum."""
-        before, self._is_synchronizing = self._is_synchronizing, False
+        before = self._is_synchronizing
+        self._is_synchronizing = False
         try:
             with ExitStack() as stack:
                 for wrapper in self._torch_wrappers:
@@ -266,6 +280,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._on_gradient(parameter)
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
+        """Handle a gradient that is not muted: start the pass's reduction, and send any complete bucket."""
         key = id(parameter)
         self._muted_accumulate = self._is_accumulating()
         if not self._muted_accumulate and self._backward_id != internals.current_backward():
@@ -279,7 +294,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             if overlaps and not backward_must_start_step(self._manager):
                 self._reduction = self._new_reduction()
             self._arrivals.select(self._averaged.ids, self._reduction.watched() if self._reduction else ())
-        if (reduction := self._reduction if overlaps else None) is not None:
+        reduction = self._reduction if overlaps else None
+        if reduction is not None:
             reduction.use_current_stream(parameter)
         self._record([key])
         if reduction is not None and self._overlaps:
@@ -315,6 +331,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._finish_late()
 
     def _finish_late(self) -> None:
+        """Check gradients that the few hooks have missed, and hook all parameters from now on."""
         if not (self._is_accumulating() or (self._manager.is_in_step() and self._manager.errored())):
             self._may_miss_backward = False
             self._arrivals.hook(self._averaged.including_frozen())
@@ -335,11 +352,13 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         )
 
     def _run_deferred_checks(self) -> None:
-        finished, self._finished_reduction = self._finished_reduction, None
+        finished = self._finished_reduction
+        self._finished_reduction = None
         if finished is not None and finished.step == self._manager.steps_begun():
             finished.sync_before_commit()
 
     def _awaits_repair(self) -> bool:
+        """Return whether the step can commit only if the script repairs its non-finite gradients."""
         if self._finite is None or not loop_of(self._manager).script_may_repair:
             return False
         self._finish_missed_backward()
@@ -348,11 +367,13 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         return any(all_gather_values(awaits)) if self._is_sharded else awaits  # a NaN may be in one shard
 
     def _check_parameters(self) -> None:
-        arrived, self._arrived = self._arrived, set()
+        arrived = self._arrived
+        self._arrived = set()
         if len(arrived) < len(self._averaged.ids) and not (self._may_miss_backward and arrived):
             self._averaged.check_not_replaced(self.module)
 
     def _check_ranks(self) -> None:
+        """Raise ``UsageError`` if the replica's ranks get different data, but do not average gradients."""
         ranks = loop_of(self._manager).data_ranks
         if ranks == 1 or self._ranks_verified:
             return
@@ -400,7 +421,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
 
     def _abandon_reduction(self) -> None:
         self._backward_id = NO_BACKWARD
-        reduction, self._reduction = self._reduction, None
+        reduction = self._reduction
+        self._reduction = None
         self._record_muted()
         if reduction is not None:
             reduction.abort()
@@ -412,6 +434,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._finish()
 
     def _finish(self) -> None:
+        """Complete the reduction of a backward pass, and start the step first if the loop has not."""
         self._record_muted()
         if backward_must_start_step(self._manager):
             begin_step_after_backward(self._manager)

@@ -1,4 +1,8 @@
-"""Checks the gradients of a job with one process, which has nothing to average and needs no buckets."""
+"""Checks the gradients of a job with one process, which has nothing to average and needs no buckets.
+
+The DDP wrapper calls ``finish`` after each backward pass, and ``sync_before_commit`` before the commit. On a
+GPU, only the second call reads the results, so that the backward pass causes no host synchronization.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ class LocalPass:
         self._versions: list[int] = []
 
     def finish(self) -> None:
+        """Start the check for non-finite gradients, and remember the gradients' versions."""
         check = self._check
         contributes = bool(contribution_of(self._manager).weight)
         if not contributes:  # the batch is a placeholder for one that was skipped
@@ -56,7 +61,9 @@ class LocalPass:
             self.sync_before_commit()
 
     def sync_before_commit(self) -> None:
-        unread, self._readback = self._readback, None
+        """Read the check's results, which may fail the step."""
+        unread = self._readback
+        self._readback = None
         if unread is not None and self._check is not None and self._check.on_read(unread.values()):
             self._check.on_all_excluded()
 
@@ -72,6 +79,5 @@ class LocalPass:
         gradients = [gradient for parameter in self._parameters if (gradient := parameter.grad) is not None]
         if len(gradients) == len(self._parameters):
             return range(len(gradients)), gradients
-        return [
-            index for index, parameter in enumerate(self._parameters) if parameter.grad is not None
-        ], gradients
+        indices = [index for index, parameter in enumerate(self._parameters) if parameter.grad is not None]
+        return indices, gradients

@@ -10,6 +10,10 @@ late to hold it back. Recovery therefore takes two attempts:
 
 An excluded replica sets a flag, an extra element in the last bucket. All replicas then rescale the averaged
 gradients to make up for the missing samples.
+
+In each backward pass, ``Reduction`` calls ``begin``, ``add``, ``results`` and ``on_read``. It sends ``flags``
+with the last bucket, and passes their sums to ``rescale_factor``. To *repair* is to make the gradients finite
+before the update, for example with ``nan_to_num_``.
 """
 
 from __future__ import annotations
@@ -68,17 +72,22 @@ class FiniteCheck:
         self._indices: list[int] = []
         self._summaries: list[torch.Tensor] = []
         self._norm_limit = inf
-        self._is_excluded = self._saw_exclusion = False
+        self._is_excluded = False
+        self._saw_exclusion = False
         self._was_finite: bool | None = None
         """The result of the last check, or None if this replica had no samples in that step."""
         self._finite_before = False
         self._overflows = 0
         self._follows_overflow = False
-        self._may_repair = self._has_missed_repair = False
-        self._unrepaired_step = self._sent_nonfinite_in = self._received_nonfinite_in = -1
-        """The last two identify an attempt, as ``manager.steps_begun()``."""
+        self._may_repair = False
+        self._has_missed_repair = False
+        self._unrepaired_step = -1
+        self._sent_nonfinite_in = -1
+        self._received_nonfinite_in = -1
+        """This and ``_sent_nonfinite_in`` identify an attempt, as ``manager.steps_begun()``."""
 
     def begin(self) -> None:
+        """Start a backward pass, and decide whether its all-reduce has to wait for the check."""
         manager = self._manager
         loop = loop_of(self._manager)
         step = manager.current_step()
@@ -123,7 +132,10 @@ class FiniteCheck:
         return self.decide_exclusion(None if summaries is None else self._are_usable(summaries))
 
     def _are_usable(self, summaries: Sequence[float]) -> bool:
-        """An overflowing norm counts as non-finite too, unless the script may still clip or repair it."""
+        """Return whether the gradients behind these summaries count as finite.
+
+        An overflowing norm counts as non-finite too, unless the script may still clip or repair it.
+        """
         loop = loop_of(self._manager)
         may_clip = loop.script_may_repair and not self._has_missed_repair
         if not self.takes_norms or may_clip or loop.has_scaler:
@@ -218,9 +230,10 @@ class FiniteCheck:
         self._saw_exclusion = bool(flags[EXCLUDED])
         if flags[NEEDS_REPAIR]:
             self._received_nonfinite_in = manager.steps_begun()
-        self._overflows = (
-            self._overflows + 1 if self._follows_overflow and flags[LAST_CHECK_FINITE + rank] else 0
-        )
+        if self._follows_overflow and flags[LAST_CHECK_FINITE + rank]:
+            self._overflows += 1
+        else:
+            self._overflows = 0
         if not self._saw_exclusion:
             return 1.0
         if gradients_in_use:

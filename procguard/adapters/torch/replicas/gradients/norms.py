@@ -1,4 +1,8 @@
-"""Computes and holds the norms of one model's gradients, as they were before the average."""
+"""Computes and holds the norms of one model's gradients, as they were before the average.
+
+``FiniteCheck`` uses ``Summarizer`` in every backward pass, so it must launch few operators. It groups similar
+gradients, and caches that grouping as a *plan*. ``GradientNorms`` keeps the results for the outlier check.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,14 @@ PLANS_MAX = 1024
 
 
 class _Group(NamedTuple):
+    """Gradients that are summarized together."""
+
     positions: list[int]
+    """Where they are in the list of gradients."""
     indices: list[int]
+    """The indices of their parameters."""
     is_joined: bool
+    """Whether they are stacked into one tensor first."""
 
 
 class Summarizer:
@@ -42,12 +51,16 @@ class Summarizer:
                 pass
         if len(self._plans) >= PLANS_MAX:
             self._plans.clear()
-        plan = self._plans[key] = _plan(indices, gradients)
+        plan = _plan(indices, gradients)
+        self._plans[key] = plan
         return [(group.indices, _summarize(group, gradients, as_norms)) for group in plan]
 
 
 def _plan(indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> list[_Group]:
-    """PyTorch's ``foreach`` operators are loops on a CPU, so small tensors of one shape are joined there."""
+    """Group the gradients by dtype, and small ones on a CPU also by shape.
+
+    PyTorch's ``foreach`` operators are loops on a CPU, so small tensors of one shape are joined there.
+    """
     require_dense({gradient.layout for gradient in gradients})
     groups: dict[Any, list[int]] = {}
     for position, gradient in enumerate(gradients):
@@ -131,13 +144,14 @@ class GradientNorms:
     def on_read(self, norms: Sequence[float]) -> None:
         """Accept a host copy of the last pass's norms, which spares a synchronization."""
         if self._passes:
-            self._passes[-1] = self._passes[-1][0], list(norms)
+            indices, _ = self._passes[-1]
+            self._passes[-1] = indices, list(norms)
 
     def values(self) -> list[float]:
+        """Return one norm per parameter, combined over the step's passes."""
         values = [0.0] * self._size
         for indices, norms in self._passes:
-            for index, norm in zip(
-                indices, norms if isinstance(norms, list) else norms.tolist(), strict=True
-            ):
+            on_host = norms if isinstance(norms, list) else norms.tolist()
+            for index, norm in zip(indices, on_host, strict=True):
                 values[index] = hypot(values[index], norm) if values[index] else norm
         return values

@@ -67,7 +67,8 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
-        was_initializing, self._is_initializing = self._is_initializing, False
+        was_initializing = self._is_initializing
+        self._is_initializing = False
         if not was_initializing:
             self._begin_step()
         self.optim.zero_grad(set_to_none)
@@ -130,7 +131,10 @@ class Optimizer(torch.optim.Optimizer):
             begin_step(self.manager)
 
     def _is_state_initialization(self) -> bool:
-        """To create state, ``torch.distributed.checkpoint`` steps with a zero rate and zero gradients."""
+        """Return whether this call of ``step`` only initializes the optimizer's state.
+
+        To create state, ``torch.distributed.checkpoint`` steps with a zero rate and zero gradients.
+        """
         if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
             return False
         if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
@@ -148,7 +152,9 @@ class Optimizer(torch.optim.Optimizer):
         )
 
     def _apply(self) -> None:
-        found_inf, grad_scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
+        """Update the weights, and do the unscaling or skipping that ``GradScaler`` has left to ``step``."""
+        found_inf = self.__dict__.get("found_inf")
+        grad_scale = self.__dict__.get("grad_scale")
         if found_inf is None:  # no GradScaler, or a disabled one
             self.optim.step()
         # A fused optimizer handles grad_scale and found_inf itself.

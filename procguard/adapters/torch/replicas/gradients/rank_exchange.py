@@ -51,7 +51,10 @@ class RankExchange:
         self._gathers: list[Any] = []
 
     def start(self, flat: torch.Tensor, allreduce_shard: Callable[[torch.Tensor], Any]) -> None:
-        """``flat`` must divide evenly among the ranks. ``allreduce_shard`` returns a ``Work`` or None."""
+        """Start a bucket's reduce-scatter, and advance the earlier buckets.
+
+        ``flat`` must divide evenly among the ranks. ``allreduce_shard`` returns a ``Work`` or None.
+        """
         with self._in_side_stream():
             if self._uses_nccl:
                 scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -96,7 +99,8 @@ class RankExchange:
             torch.add(first, second, out=part)
             for other in others:
                 part += other
-        transit.scatter = transit.received = None
+        transit.scatter = None
+        transit.received = None
         self._averaging.append(transit)
         transit.work = transit.allreduce_shard(part)
 

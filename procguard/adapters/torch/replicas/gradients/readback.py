@@ -17,7 +17,8 @@ class Readback:
             key: tensor.real if tensor.is_complex() else tensor for key, tensor in tensors.items()
         }
         self._copied = None
-        if (device := next(iter(tensors.values())).device).type == "cuda":
+        device = next(iter(tensors.values())).device
+        if device.type == "cuda":
             joined = torch.cat([tensor.to(device, torch.float64) for tensor in self._tensors.values()])
             self._host = joined.to("cpu", non_blocking=True)  # into pinned memory
             self._copied = torch.cuda.current_stream(device).record_event()

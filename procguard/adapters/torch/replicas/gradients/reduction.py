@@ -1,4 +1,12 @@
-"""Averages the gradients of one backward pass. All replicas send their buckets in the same order."""
+"""Averages the gradients of one backward pass. All replicas send their buckets in the same order.
+
+The DDP wrapper passes arriving gradients to ``record``, and calls ``ready`` for the *watched* ones, which may
+complete a bucket. Each gradient is multiplied by this replica's weight as it is copied into its bucket, so
+the sum over the replicas is the average. A bucket is sent once it and all earlier ones are complete.
+``finish`` sends the rest, with zeros for missing gradients.
+
+In this module, ``number`` is a bucket's index, and ``index`` is a parameter's index within its bucket.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +97,8 @@ class Reduction:
     def record(self, slots: Iterable[tuple[int, int]]) -> bool:
         """Accept gradients, as ``(bucket, index)``. Return False if one of them has arrived before."""
         for number, index in slots:
-            if index not in (missing := self._missing[number]):
+            missing = self._missing[number]
+            if index not in missing:
                 return False
             missing.remove(index)
             self._uncopied[number].append(index)
@@ -97,7 +106,10 @@ class Reduction:
         return True
 
     def use_current_stream(self, parameter: torch.Tensor) -> None:
-        """Call before recording a gradient that may be on another stream, as those of FSDP are."""
+        """Copy the pending gradients on their own CUDA stream, and switch to the current stream.
+
+        Call before recording a gradient that may be on another stream, as those of FSDP are.
+        """
         if not parameter.is_cuda:
             return
         stream = torch.cuda.current_stream(parameter.device)
@@ -157,11 +169,13 @@ class Reduction:
 
     def sync_before_commit(self) -> None:
         """Complete the GPU-to-host sync if ``finish`` postponed it. This can still fail the step."""
-        unread, self._pending_readback = self._pending_readback, None
+        unread = self._pending_readback
+        self._pending_readback = None
         if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
             self._apply_extras(unread.values(), is_late=True)
 
     def abort(self) -> None:
+        """Abandon the started all-reduces, and replace the memory that they may still write to."""
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
             work.give_up(error)
@@ -180,6 +194,7 @@ class Reduction:
         self.fail(CollectiveError(reason, self._quorum_id))
 
     def _replica_weight(self) -> float:
+        """Wait for the quorum, and return the factor for this replica's gradients."""
         try:
             self.is_non_participant = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
@@ -210,6 +225,7 @@ class Reduction:
         return check.results(self._first_indices[-1], contributes=contributes)
 
     def _handle_nonfinite(self) -> None:
+        """Read the check's results now, and zero all buckets if this replica is excluded."""
         if self._check is None:
             return
         if self._check.on_read({key: tensor.tolist() for key, tensor in self._results(self._check).items()}):
@@ -226,6 +242,7 @@ class Reduction:
             self._reduce(values)
 
     def _start_next(self) -> None:
+        """Start the all-reduce of the next bucket. The last one also carries the check's flags."""
         number = self._bucket_order[self._started]
         self._started += 1
         extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
@@ -258,6 +275,7 @@ class Reduction:
         return work
 
     def _read_extras(self) -> None:
+        """Copy the summed extras to the host, and wait for them now unless that can be postponed."""
         check = self._check
         results = self._results(check) if check is not None and self._postpones_finite_check else {}
         if any(bucket.flat is None for bucket in self._buckets):
@@ -284,6 +302,7 @@ class Reduction:
             self._pending_readback = Readback(wanted)
 
     def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        """Act on the summed extras. ``is_late`` means that the script already has the gradients."""
         if self._check is not None and "summaries" in extras:
             self._check.on_read(extras)
         if self._has_failed or self._manager.errored() is not None:

@@ -9,6 +9,8 @@ from procguard.adapters.torch import internals
 
 
 class RunningStatistics:
+    """The running means and variances of one model, as one flat tensor per step."""
+
     def __init__(self, module: nn.Module) -> None:
         self._norms = [
             submodule for submodule in module.modules() if isinstance(submodule, internals.NormBase)
@@ -26,7 +28,8 @@ class RunningStatistics:
         if (values := self._flat()) is None:
             return None
         if repair and self._last_finite is not None and self._last_finite.shape == values.shape:
-            values = self._last_finite = values.where(values.isfinite(), self._last_finite.to(values))
+            values = values.where(values.isfinite(), self._last_finite.to(values))
+            self._last_finite = values
         self._averages = values * scale
         return self._averages
 
@@ -40,13 +43,16 @@ class RunningStatistics:
 
     def apply(self) -> None:
         """Copy the averages into the layers that are in training mode. Call after the step has committed."""
-        averages, self._averages = self._averages, None
+        averages = self._averages
+        self._averages = None
         if averages is None:
             return
         parts = self._parts()
         pairs = zip(parts, averages.split([part.numel() for part, _ in parts]), strict=True)
-        if copies := [(part, average) for (part, learns), average in pairs if learns]:
-            internals.copy_all(*zip(*copies, strict=True))
+        copies = [(part, average) for (part, is_training), average in pairs if is_training]
+        if copies:
+            targets, sources = zip(*copies, strict=True)
+            internals.copy_all(targets, sources)
 
     def _parts(self) -> list[tuple[torch.Tensor, bool]]:
         return [

@@ -12,6 +12,8 @@ import torch
 
 
 class StaleGradients:
+    """Tracks the gradients of one model that no committed step has produced."""
+
     def __init__(self) -> None:
         self._absent: Sequence[torch.Tensor] = ()
         self._known: Sequence[torch.Tensor] = ()
@@ -28,8 +30,10 @@ class StaleGradients:
         return self._stale.values()
 
     def on_gradients(self, keys: Iterable[int]) -> None:
-        for key in keys if self._stale else ():
-            self._stale.pop(key, None)
+        """Confirm the parameters, by ``id``, that have received a gradient in the current pass."""
+        if self._stale:
+            for key in keys:
+                self._stale.pop(key, None)
 
     def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
         self._known = parameters

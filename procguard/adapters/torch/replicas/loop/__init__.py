@@ -4,6 +4,5 @@ from __future__ import annotations
 
 from procguard.aliases import reexport
 
-reexport(
-    __name__, ("adapters.torch.replicas.loop.state", "adapters.torch.replicas.loop.turns")
-)  # this package was a module
+# This package was a module, whose names stay importable.
+reexport(__name__, ("adapters.torch.replicas.loop.state", "adapters.torch.replicas.loop.turns"))

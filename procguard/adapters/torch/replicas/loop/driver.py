@@ -1,4 +1,10 @@
-"""Keeps a script's training loop at the job's position, on behalf of ``TrainingManager``."""
+"""Keeps a script's training loop at the job's position, on behalf of ``TrainingManager``.
+
+A restarted script runs from its first line, although the job is at a later step. With ``manager.steps()`` or
+``loader.epochs()``, the loop simply starts there. A script that counts epochs from 0 instead gets an empty
+*pass* over the loader for each completed epoch. ``Position`` holds that state, and ``Guesses`` decides how
+the script counts. The driver connects both to the Manager, and ends the loop if a peer has finished.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +67,7 @@ class LoopDriver:
     # --- what the script calls ----------------------------------------------------------------------
 
     def steps(self, count: int) -> Iterator[int]:
+        """Yield the job's current step until it reaches ``count``, for ``TrainingManager.steps``."""
         manager = self._manager
         repeats = 0
         self.on_counted_loop()
@@ -85,7 +92,7 @@ class LoopDriver:
         manager.verify_final_weights()
 
     def on_counted_loop(self) -> None:
-        """A loop over ``steps()`` or ``loader.epochs()`` begins."""
+        """Handle the start of a loop over ``steps()`` or ``loader.epochs()``."""
         if self._position.has_trained_outside_loop and self.can_restart:
             self._guesses.on_later_loop()
 
@@ -102,6 +109,7 @@ class LoopDriver:
         return bool(self._manager.has_peers or self._manager.has_checkpoints)
 
     def must_end(self) -> bool:
+        """Return whether a stop request or a finished peer ends the loop. A stop may exit the process."""
         self._manager.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
@@ -168,7 +176,7 @@ class LoopDriver:
     # --- the Manager's events -----------------------------------------------------------------------
 
     def on_peer_finished(self, step: int) -> None:
-        """Runs on the failure-handling thread."""
+        """Record that a peer has finished training at ``step``. Runs on the failure-handling thread."""
         with self._peer_finished:
             self._position.on_peer_finished(step)
             self._peer_finished.notify_all()
@@ -176,6 +184,7 @@ class LoopDriver:
             self._manager.request_stop(reason="another replica has finished")
 
     def before_step(self) -> None:
+        """Undo what a discarded step or a repeated setup has changed, before the state is saved or sent."""
         self._roll_back()
         if self._manager.resumed is not None:
             self._manager.resumed.restore()
@@ -204,7 +213,7 @@ class LoopDriver:
             )
 
     def on_training_ended(self) -> None:
-        """Called before the final checkpoint."""
+        """Undo any uncommitted changes, before the final checkpoint."""
         self._roll_back()
         if self._manager.loop_state is not None:
             self._manager.loop_state.undo()

@@ -2,6 +2,12 @@
 
 Scripts that use ``loader.epochs()`` or ``manager.steps()`` need none. The guesses keep scripts working that
 count for themselves. If a wrong guess would change training after a restart, the first run warns once.
+
+The main question is whether a restarted script counts its epochs from 0, or continues at the job's epoch. The
+evidence is whether it has read the job's position, whether its registered state holds something like an
+epoch, and the syntax of its running loops. ``internals.script_statements`` supplies that syntax: for each of
+the script's frames, the statements around the running line, innermost first, and the frame's variables. A
+*pass* is one iteration over the loader.
 """
 
 from __future__ import annotations
@@ -40,10 +46,15 @@ class Guesses:
     def __init__(self) -> None:
         self.reads: set[str] = set()
         self._logged_reads = 0
-        self._has_warned = self._has_checked_wrappers = self._is_seen = False
+        self._has_warned = False
+        self._has_checked_wrappers = False
+        self._is_seen = False
 
     def on_read(self, getter: str) -> None:
-        """This is the evidence about a loop that has no ``loop_start``."""
+        """Note that the script has read the job's position through ``getter``, unless it only logs it.
+
+        This is the evidence about a loop that has no ``loop_start``.
+        """
         if getter not in self.reads and internals.is_called_by_script(getter):
             if self._logged_reads < LOGGED_READS_MAX and _only_logs(getter):
                 self._logged_reads += 1
@@ -75,7 +86,8 @@ class Guesses:
         counting = Counting.FROM_JOB
         reason = ""
         self._is_seen = is_seen
-        if reads := self.reads & {"load_state_dict"} if is_seen else self.reads:
+        reads = self.reads & {"load_state_dict"} if is_seen else self.reads
+        if reads:
             reason = f"The script has used {' and '.join(sorted(reads))} before its loop"
         elif loop is not None and _exits_at_position(loop, names):
             reason = "The script's loop ends at an epoch or step of the job"
@@ -198,7 +210,7 @@ def loop_start(outside: set[int]) -> LoopStart | None:
 
     The loops on the lines ``outside`` were running before the job was joined, so they count its runs.
     """
-    (loops, names) = _epoch_loops()
+    loops, names = _epoch_loops()
     values = []
     for loop in [loop for loop in loops if loop is None or loop.lineno not in outside]:
         if not isinstance(loop, ast.For) or _exits_at_position(loop, names) or _hides_loop(loop):
@@ -216,7 +228,9 @@ def _hides_loop(loop: ast.For) -> bool:
     """Return whether the loop over epochs may be on the running line, and look like one over batches."""
     frames = (statements for statements, _ in internals.script_statements())
     # Two parses of a file have different nodes.
-    running = next((frame[0] for frame in frames if any(one.lineno == loop.lineno for one in frame)), loop)
+    running = next(
+        (frame[0] for frame in frames if any(statement.lineno == loop.lineno for statement in frame)), loop
+    )
     is_one_line = isinstance(running, ast.For) and running.body[0].lineno == running.lineno
     return is_one_line or isinstance(getattr(running, "value", None), ast.ListComp)
 
@@ -292,7 +306,8 @@ def _epoch_loops() -> tuple[Sequence[ast.For | ast.While | None], Mapping[str, A
         if loops and not _is_bounded_by_job(loops[0], names):
             running = statements[0]
             takes_batches = loops[0] is running or bool(_calls(getattr(running, "test", running), "next"))
-            del loops[:takes_batches]
+            if takes_batches:
+                del loops[0]
         if loops:
             return loops, names
     return [None], {}
@@ -324,7 +339,10 @@ def _exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> b
 
 
 def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
-    for operand in [test.left, *test.comparators] if isinstance(test, ast.Compare) else ():
+    """Return whether ``test`` is a comparison with ``current_step()`` or an ``ElasticLoader``'s epoch."""
+    if not isinstance(test, ast.Compare):
+        return False
+    for operand in [test.left, *test.comparators]:
         owner, _, name = ast.unparse(operand).rpartition(".")
         if name == "current_step()" or (
             name == "epoch" and hasattr(_value_of(owner, names), "micro_batches")
@@ -334,5 +352,6 @@ def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
 
 
 def _value_of(dotted_name: str, names: Mapping[str, Any]) -> Any:
+    """Look up a name such as ``self.loader`` without running properties. Return None if it is unknown."""
     first, *path = dotted_name.split(".")
     return reduce(lambda owner, name: getattr(owner, "__dict__", {}).get(name), path, names.get(first))

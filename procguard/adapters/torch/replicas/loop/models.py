@@ -1,4 +1,8 @@
-"""The DDP wrappers of one Manager."""
+"""Lets a Manager and its optimizers address all of its DDP wrappers together.
+
+Each wrapper adds itself, with its ``GradientNorms``. The references are weak, so a script can drop a model.
+This module also detects a forward pass between two steps, which a heal would make stale.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ class Models:
     def __init__(self) -> None:
         self._wrappers: list[ref[Any]] = []
         self._norms: list[ref[Any]] = []
-        self._is_registered = self.last_step_committed = False
+        self._is_registered = False
+        self.last_step_committed = False
         self._after_step = threading.local()  # like autograd's counter
 
     def add(self, manager: Any, model: Any, norms: Any) -> None:
@@ -92,4 +97,5 @@ class Models:
 
 
 def _alive(references: list[ref[Any]]) -> list[Any]:
-    return [each for reference in references if (each := reference()) is not None]
+    targets = [reference() for reference in references]
+    return [target for target in targets if target is not None]

@@ -31,7 +31,7 @@ class LoopStart(NamedTuple):
     """The values of the script's ``for`` loop over epochs, at its first pass in one run."""
 
     value: int
-    """That of the loop's variable."""
+    """The value of the loop's variable."""
     bound: int
     """The largest integer variable in the loop's header, or 0."""
 
@@ -50,13 +50,18 @@ class Role(Enum):
     PARTICIPANT = auto()
     SPARE = auto()
     REHEARSAL = auto()
+    """The replica warms up, and its step never commits."""
     UNMANAGED = auto()
     """The Manager is not a ``TrainingManager``, so the script handles epoch changes itself."""
 
 
 class Effect(Enum):
+    """An instruction that ``EpochPasses`` carries out."""
+
     ABSTAIN = auto()
+    """Leave this replica's gradients out of the average, if enough other replicas contribute."""
     CONTRIBUTE = auto()
+    """End ``ABSTAIN``."""
     HEAL_AGAIN = auto()
     """Discard this step, and heal in the next one."""
     DISTRUST_STATE = auto()
@@ -72,6 +77,8 @@ Effects = tuple[Effect, ...]
 
 @dataclass(eq=False)
 class Pass:
+    """The state of one iteration over the loader."""
+
     epoch: int
     """The epoch that the script believes it is in."""
     is_loop: bool
@@ -81,6 +88,22 @@ class Pass:
     abstains: bool = False
     is_overtaken: bool = False
     """Whether a heal had moved the job past ``epoch`` when the last batch was fetched."""
+
+
+class _EpochStart(NamedTuple):
+    """The epoch that ``loader.epochs()`` has yielded, and ``Position.commits`` at that time."""
+
+    epoch: int
+    commits: int
+
+
+class _Peek(NamedTuple):
+    """A batch that may have been a peek."""
+
+    attempt: int
+    in_pass: Pass
+    by_next: bool
+    """Whether ``next()`` fetched it."""
 
 
 class Position:
@@ -96,17 +119,21 @@ class Position:
     def __init__(self) -> None:
         self.counting = Counting.UNKNOWN
         self.commits = 0
-        self.uses_steps = self.is_in_iteration = self.has_looped = self.has_deferred = False
-        self._missed_epochs = self._open_loops = 0
+        self.uses_steps = False
+        self.is_in_iteration = False
+        self.has_looped = False
+        self.has_deferred = False
+        self._missed_epochs = 0
+        self._open_loops = 0
         self._peer_finished_at: int | None = None
-        self._epoch_start: tuple[int, int] | None = None
-        """The epoch that ``loader.epochs()`` has yielded, and ``commits`` at that time."""
+        self._epoch_start: _EpochStart | None = None
         self._attempt_of_batch: int | None = None
-        self._peek: tuple[int, Pass, bool] | None = None
-        """The attempt and the pass of a possible peek, and whether ``next()`` fetched it."""
+        self._peek: _Peek | None = None
         self._late_heal: object = None
         self._serving: Pass | None = None
+        """The pass that fetched the latest batch."""
         self._trained: Pass | None = None
+        """The pass that was serving at the latest commit."""
 
     # --- queries ------------------------------------------------------------------------------------
 
@@ -127,7 +154,7 @@ class Position:
     def is_past_own_epoch(self, epoch: int) -> bool:
         """Return whether the running iteration of ``loader.epochs()`` has trained its epoch to the end."""
         start = self._epoch_start
-        return start is not None and epoch > start[0] and self.commits > start[1]
+        return start is not None and epoch > start.epoch and self.commits > start.commits
 
     def peer_has_finished(self, step: int) -> bool:
         return self._peer_finished_at == step
@@ -160,7 +187,8 @@ class Position:
 
     def on_zero_grad(self) -> int | None:
         """Return the attempt that a fetch has started since the last call. ``zero_grad`` belongs to it."""
-        attempt, self._attempt_of_batch = self._attempt_of_batch, None
+        attempt = self._attempt_of_batch
+        self._attempt_of_batch = None
         return attempt
 
     def on_step_deferred(self) -> None:
@@ -171,20 +199,22 @@ class Position:
 
         ``init_sync`` loads the same state in each attempt at step 0, which must be able to commit.
         """
-        last, self._late_heal = self._late_heal, (step, members)
+        last = self._late_heal
+        self._late_heal = (step, members)
         return last != self._late_heal
 
     def on_commit(self) -> bool:
         """Return whether this commit shows that empty passes could not bring the script back to this step."""
         self.commits += 1
-        last, self._trained = self._trained, self._serving
+        last = self._trained
+        self._trained = self._serving
         if last is None or self._serving is None or last is self._serving:
             return False
         needs_empty_passes = not self.is_managed and self.counting is not Counting.FROM_JOB
         return needs_empty_passes and (not last.is_loop or last.epoch == self._serving.epoch)
 
     def on_peer_finished(self, step: int) -> None:
-        """Runs on the failure-handling thread."""
+        """Record that a peer has finished training at ``step``. Runs on the failure-handling thread."""
         self._peer_finished_at = step
 
     # --- epochs -------------------------------------------------------------------------------------
@@ -196,7 +226,7 @@ class Position:
 
     def begin_epoch(self, epoch: int) -> None:
         self._open_loops += 1
-        self._epoch_start = epoch, self.commits
+        self._epoch_start = _EpochStart(epoch, self.commits)
 
     def end_epoch(self) -> None:
         self._open_loops -= 1
@@ -206,7 +236,8 @@ class Position:
         """Return whether the next pass is empty. ``requested`` is the argument of ``set_epoch``."""
         is_past = self.counting is Counting.FROM_ZERO or (requested is not None and requested < epoch)
         skips = self._is_behind and (is_past or self.peer_has_finished(step))
-        self._missed_epochs -= skips
+        if skips:
+            self._missed_epochs -= 1
         return skips
 
     def begin_pass(self, epoch: int, *, is_loop: bool) -> Pass:
@@ -221,7 +252,8 @@ class Position:
         if role is Role.UNMANAGED:
             current.epoch = epoch
             return ()
-        current.commits_at_last_batch, current.is_overtaken = self.commits, epoch != current.epoch
+        current.commits_at_last_batch = self.commits
+        current.is_overtaken = epoch != current.epoch
         if role is Role.REHEARSAL:
             # The peers may reach a later epoch during the rehearsal, and the loss may depend on the epoch.
             current.abstains = True
@@ -241,6 +273,7 @@ class Position:
         return ()
 
     def after_batch(self, current: Pass) -> Effects:
+        """Stop abstaining if the batch's step has committed."""
         if not (current.abstains and self.commits > current.commits_at_last_batch):
             return ()
         current.abstains = False
@@ -248,7 +281,10 @@ class Position:
         return (Effect.CONTRIBUTE, Effect.DISTRUST_STATE) if current.is_overtaken else (Effect.CONTRIBUTE,)
 
     def end_pass(self, current: Pass, epoch: int | None) -> Effects:
-        """``epoch`` is None if the script left the pass early."""
+        """End a pass, and count any epochs that a heal has skipped.
+
+        ``epoch`` is None if the script left the pass early.
+        """
         self._open_loops -= 1
         if epoch is not None and (current.is_overtaken or self.commits == current.commits_at_last_batch):
             self._missed_epochs += max(0, epoch - current.epoch - 1)
@@ -258,7 +294,7 @@ class Position:
 
     def on_possible_peek(self, current: Pass, attempt: int, *, by_next: bool) -> None:
         """Handle a batch that ``next()`` fetched, or after which the script left its loop."""
-        self._peek = attempt, current, by_next
+        self._peek = _Peek(attempt, current, by_next)
 
     def undo_peek(
         self, attempt: int | None, *, is_loop: bool, has_all_batches: bool, current: Pass | None = None
@@ -270,7 +306,8 @@ class Position:
             is_loop: whether the fetch is part of a loop. Otherwise it may just continue an accumulation.
             current: the pass that is resuming, whose own batches are not peeks.
         """
-        if self._peek is None or self._peek[1] is current:
+        peek = self._peek
+        if peek is None or peek.in_pass is current:
             return False
-        (peeked_in, _, by_next), self._peek = self._peek, None
-        return peeked_in == attempt and (has_all_batches or (is_loop and by_next))
+        self._peek = None
+        return peek.attempt == attempt and (has_all_batches or (is_loop and peek.by_next))

@@ -1,4 +1,9 @@
-"""Connects the loader, models and optimizers of one Manager, and starts a step for whichever needs one."""
+"""Connects the loader, models and optimizers of one Manager, and starts a step for whichever needs one.
+
+They share a ``Loop``, which ``loop_of(manager)`` returns. Scripts fetch a batch, call ``zero_grad``, and run
+the forward and backward passes in various orders, so any of these can start the step. Starting it may *heal*
+the replica, that is, load a peer's weights, which makes an earlier forward pass stale.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,8 @@ class Loop:
         self.data_ranks = 1
         self.device: Any = "cpu"
         self.contribution: Contribution | None = None
-        self.has_scaler = self.script_may_repair = False
+        self.has_scaler = False
+        self.script_may_repair = False
         self.rejected_step = -1
         self.recorder: Any = None
         self.batches_can_move = True
@@ -108,7 +114,8 @@ def begin_step(manager: Any) -> None:
     """
     loop = loop_of(manager)
     is_in_step = manager.is_in_step()
-    if (attempt := loop.position.on_zero_grad()) and is_in_step and attempt == manager.steps_begun():
+    attempt = loop.position.on_zero_grad()
+    if attempt and is_in_step and attempt == manager.steps_begun():
         return
     models = loop.models
     may_heal = backward_must_start_step(manager) and getattr(manager, "has_peers", True)

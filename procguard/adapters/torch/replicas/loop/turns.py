@@ -19,6 +19,8 @@ SKIP_TURN_WINDOW_STEPS = 32
 
 
 class OptimizerTurns:
+    """The optimizers of one Manager. An optimizer's turn is its index, in order of creation."""
+
     def __init__(self) -> None:
         self._optimizers: list[ref[Any]] = []
         self._healed_at: int | None = None
@@ -30,7 +32,8 @@ class OptimizerTurns:
     def add(self, optimizer: Any) -> None:
         """Register ``optimizer``, replacing any earlier optimizer that shares parameters with it."""
         own = set(parameters_of(optimizer))
-        alive = [each for reference in self._optimizers if (each := reference()) is not None]
+        known = [reference() for reference in self._optimizers]
+        alive = [other for other in known if other is not None]
         self._optimizers = [ref(other) for other in alive if own.isdisjoint(parameters_of(other))]
         self._optimizers.append(ref(optimizer))
 

@@ -1,15 +1,26 @@
-"""Resumes a ``TrainingManager``'s state, and saves it as steps commit, as the job blocks, and at the end."""
+"""Decides when a ``TrainingManager`` saves its state, and which state is safe to save.
+
+``Snapshotter`` does the saving. A *snapshot* is a copy in memory, which every replica takes. A *checkpoint*
+is a copy on disk, which normally only one elected replica, the *writer*, makes. In each step, the Manager
+calls:
+
+1. ``before_step``, which takes a snapshot of the previous step if one is due.
+2. ``before_heal``, if the replica loads a peer's state.
+3. ``before_commit``, and then ``on_step_ended``, which starts the ranks' vote on the next snapshot.
+
+Besides the regular checkpoints, one is written whenever the state is at risk: if this replica holds its only
+copy, if the lighthouse is unreachable, or if no quorum forms. ``finish`` writes the last one.
+
+A replica is *outvoted* if its state differs from the majority's. It then *withholds* that state from saving.
+"""
 
 from __future__ import annotations
 
 import atexit
 import logging
 import os
-import socket
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from ipaddress import ip_address
 from typing import Any
 
 from procguard.adapters.torch.checkpointing.at_exit import finish_at_exit
@@ -18,16 +29,15 @@ from procguard.adapters.torch.checkpointing.resume import report_rollback
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.job_identity import job_of
 from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.progress import set_hang_timeout
 from procguard.client.script_exit import script_exit
 from procguard.env import TrainerSettings
-from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.outlier_runs import OutlierRuns
-from procguard.transport.zmq.job_keys import SINGLE_NODE, is_job_key
 from procguard.wire.messages import Incarnation, LeaveReason
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
@@ -38,7 +48,9 @@ _log = logging.getLogger(__name__)
 
 
 class ManagerCheckpoints:
-    """The constructor resumes from the newest intact state. It is a collective.
+    """The snapshots and checkpoints of one rank.
+
+    The constructor resumes from the newest intact state. It is a collective.
 
     Attributes:
         is_open: False after the final checkpoint.
@@ -59,9 +71,14 @@ class ManagerCheckpoints:
         self.state = state
         self.is_open = True
         self._pid = os.getpid()
-        self._can_save_live_state = self._is_writer = True
-        self._has_lost_peer = self._is_withholding = False
-        self._blocked_at = self._blocked_polls = 0
+        self._can_save_live_state = True
+        """Whether the model and optimizer hold a committed step. If not, only a snapshot may be saved."""
+        self._is_writer = True
+        self._has_lost_peer = False
+        """Whether a peer has exited since the last commit."""
+        self._is_withholding = False
+        self._step_at_last_poll = 0
+        self._blocked_polls = 0
         self._last_peers: set[Incarnation] = set()
         """The members of the last quorum that had several, until a checkpoint has made up for their loss."""
         self.ctrl_c = CtrlC()
@@ -76,14 +93,14 @@ class ManagerCheckpoints:
                 state.read,
                 manager.settings,
                 replica=joined.replica_id,
-                job=_job_of(joined) if manager.has_peers else None,
+                job=job_of(joined) if manager.has_peers else None,
                 is_only_replica=is_only_replica,
                 exits_on_restart=manager.stops_on_sigterm,
             )
             self.snapshots.resume(state.read_saved, state.load)
         self.outliers = OutlierRuns(self.snapshots.directory.storage)
-        self._unreported_step = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
-        """The step that this replica had reached. The first commit shows whether a peer still had it."""
+        self._step_before_restart = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
+        """The step that this replica had reached, or 0. The first commit shows if a peer still had it."""
         if not self.snapshots.outlives_process:
             self.ctrl_c.install()
         script_exit.watch()
@@ -95,6 +112,7 @@ class ManagerCheckpoints:
             self._watch_lighthouse(was_unreachable=False)
 
     def before_step(self) -> None:
+        """Take the snapshot that is due. After a stop request or Ctrl-C, save and exit instead."""
         self._manager.exit_if_stopped()
         if not self._manager.steps_begun():
             self.state.training_begins()
@@ -108,15 +126,18 @@ class ManagerCheckpoints:
                 )
 
     def before_heal(self) -> None:
+        """Let a running copy finish before a peer's state overwrites the tensors."""
         self.snapshots.wait()
         self._can_save_live_state = False  # until the next commit, because a heal may fail on some ranks
 
     def before_commit(self) -> None:
+        """In the first step, release the checkpoint from which the replica has resumed."""
         if not self._manager.has_voted():
             self.state.first_step_ended()
             self.snapshots.files.close()
 
     def on_step_ended(self, *, committed: bool, is_writer: bool, is_outvoted: bool = False) -> None:
+        """Vote on whether to save this step, and publish the age of the saved state."""
         if committed:
             # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
             # whole job must not find its state.
@@ -127,8 +148,8 @@ class ManagerCheckpoints:
             self.ctrl_c.step_ended()
             if self._manager.has_peers and not self._membership.group_rank:
                 self._save_if_only_copy()
-            report_rollback(self._unreported_step, self.state.step - 1)
-            self._unreported_step = 0
+            report_rollback(self._step_before_restart, self.state.step - 1)
+            self._step_before_restart = 0
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
         if committed and self._is_withholding:
             self.snapshots.withhold(wants_stop=wants_stop)
@@ -136,10 +157,14 @@ class ManagerCheckpoints:
             step = self.state.step if committed else None
             self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
         if self._manager.has_peers:
-            now = self.snapshots.status()
-            ages = now.snapshot_age_s, now.checkpoint_age_s
+            status = self.snapshots.status()
+            is_failing = status.error is not None
             self._membership.status.write_checkpoint_info(
-                *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
+                status.snapshot_age_s,
+                status.checkpoint_age_s,
+                status.checkpoint_step,
+                is_failing,
+                status.mirror_age_s,
             )
 
     def _save_if_only_copy(self) -> None:
@@ -153,7 +178,7 @@ class ManagerCheckpoints:
             and (not failure.left_in_good_order or failure.cause.leave_reason is LeaveReason.FAILED)
             for failure in self._manager.failures()
         )
-        if has_lost_peer or self._unreported_step:  # a restarted replica does not know its former peers
+        if has_lost_peer or self._step_before_restart:  # a restarted replica does not know its former peers
             self._last_peers = set()
             self.snapshots.request_checkpoint()
 
@@ -165,17 +190,23 @@ class ManagerCheckpoints:
         self.snapshots.retract_checkpoint()
 
     def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
-        """Write the final checkpoint, once."""
+        """Write the final checkpoint, once.
+
+        ``has_failed`` means that the script has failed, ``waits`` that the other ranks make this call too,
+        and ``is_complete`` that training has reached its end.
+        """
         if not self.is_open:
             return
-        self.is_open, step = False, self.state.step if self._can_save_live_state else None
+        self.is_open = False
+        step = self.state.step if self._can_save_live_state else None
         atexit.unregister(self._at_exit)
         set_hang_timeout(self, 0.0)
         if not has_failed:
             self._manager.settings.report()
         elif self.ctrl_c.is_pending and step is not None and not self._has_provisional_updates:
             # Ctrl-C may have ended the workers of the script's own loader.
-            has_failed = waits = False
+            has_failed = False
+            waits = False
             warn_of_unfinished_step(step)
         try:
             if not (has_failed and self.ctrl_c.is_urgent):
@@ -193,6 +224,7 @@ class ManagerCheckpoints:
 
     @property
     def _has_provisional_updates(self) -> bool:
+        """Whether one of several optimizers has updated its weights in a step that has not committed."""
         return loop_of(self._manager).is_between_optimizer_steps()
 
     def _at_exit(self) -> None:
@@ -215,10 +247,10 @@ class ManagerCheckpoints:
 
     def _save_if_blocked(self, *, is_unreachable: bool) -> None:
         """Save on any replica that cannot train, because the usual writer may be the one that was lost."""
-        if (step := self.state.step) != self._blocked_at:
+        if (step := self.state.step) != self._step_at_last_poll:
             if self._blocked_polls >= BLOCKED_POLLS:
                 self.snapshots.set_blocked(False)
-            self._blocked_at = step
+            self._step_at_last_poll = step
             self._blocked_polls = 0
         elif is_unreachable or (self._has_lost_peer and self._awaits_quorum()):
             self._blocked_polls += 1
@@ -229,30 +261,3 @@ class ManagerCheckpoints:
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)
                 self.snapshots.set_blocked(True)
-
-
-def _job_of(options: ManagerOptions) -> Job:
-    settings = TrainerSettings.read()
-    if (
-        settings.lighthouse_file and settings.job_key
-    ):  # the lighthouse can move, so its address is no identity
-        return Job(f"job {options.job_id!r}", (settings.job_key,))
-    if options.keys and is_job_key(options.keys) and options.keys.name != SINGLE_NODE:  # started by hand
-        return Job(f"job {options.job_id!r}", (options.keys.name,))
-    places = _addresses(options.lighthouse.host)
-    if any(_is_loopback(place) for place in places):
-        places = {address for address in _addresses(socket.gethostname()) if not _is_loopback(address)}
-    name = f"job {options.job_id!r} of the lighthouse on port {options.lighthouse.port}"
-    return Job(name, tuple(sorted(places)))
-
-
-def _addresses(host: str) -> set[str]:
-    with suppress(OSError):
-        return {host, *(str(info[4][0]) for info in socket.getaddrinfo(host, None))}
-    return {host}
-
-
-def _is_loopback(address: str) -> bool:
-    with suppress(ValueError):
-        return ip_address(address).is_loopback
-    return False

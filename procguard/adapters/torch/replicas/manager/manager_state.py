@@ -59,8 +59,10 @@ class ManagerState:
         self._resumed: Resumed | None = None
         """The loaded checkpoint. Kept through the first step, because the script may register more parts."""
         self._unregistered_parts: set[str] = set()
-        self._trained: tuple[int, list[bytes]] = -1, []
-        """The step at which the training loop ended, and samples of its weights."""
+        self._final_step = -1
+        """The step at which the training loop ended."""
+        self._final_weights: list[bytes] = []
+        """Samples of the weights at ``_final_step``."""
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
         """Bind to the Manager's state. Another replica's checkpoint does not overwrite ``may_differ``."""
@@ -141,19 +143,25 @@ class ManagerState:
             restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
 
     def first_step_ended(self) -> None:
-        resumed, self._resumed = self._resumed, None
+        resumed = self._resumed
+        self._resumed = None
         if resumed is not None:
             for name in sorted(self._unregistered_parts):
                 _log.warning("The state %r of the checkpoint was not registered, and is dropped", name)
 
     def loop_ended(self) -> None:
-        if self._trained[0] != self.step:
-            self._trained = self.step, self._sample_weights()
+        """Sample the trained weights, for ``report_replaced_weights``."""
+        if self._final_step != self.step:
+            self._final_weights = self._sample_weights()
+            self._final_step = self.step
 
     def report_replaced_weights(self) -> None:
-        """This only warns, because a script may load its best or averaged weights to have them saved."""
-        step, samples = self._trained
-        if step == self.step and self._resumed is None and samples != self._sample_weights():
+        """Warn if the script has changed the weights since its training loop ended.
+
+        This only warns, because a script may load its best or averaged weights to have them saved.
+        """
+        step = self._final_step
+        if step == self.step and self._resumed is None and self._final_weights != self._sample_weights():
             _log.warning(
                 "The script changed the weights after training, so the checkpoint of step %d holds the "
                 "changed ones. To keep the trained ones, call manager.finish_checkpoints() before the change",
@@ -171,16 +179,19 @@ class ManagerState:
 
     def _checkpoint_name(self, key: str) -> str:
         if replacement := self._overrides.get(key):
-            return replacement[0]
+            name, _ = replacement
+            return name
         return CHECKPOINT_NAMES.get(key, f"registered {key}" if key in CHECKPOINT_NAMES.values() else key)
 
     def _parts(self) -> dict[str, StateFns]:
+        """Return the functions of each part to save, by its name in the checkpoint."""
         parts = {}
         for key, functions in self._state.registered.items():
             if key not in self._overrides:
                 parts[self._checkpoint_name(key)] = functions
             elif replacement := self._overrides[key]:
-                parts[replacement[0]] = replacement[1]
+                name, replaced_functions = replacement
+                parts[name] = replaced_functions
         return parts
 
     def _read_part(self, reader: Reader, name: str, functions: StateFns) -> Any:
@@ -207,6 +218,7 @@ class ManagerState:
         return shares * sampler.order.share_size
 
     def _load_progress(self, saved: dict[str, Any]) -> None:
+        """Restore the counters, and convert the data position to this run's batch size and dataset."""
         samples = saved.get("samples")
         sampler = self._sampler
         progress = {"batches_committed": saved["step"]} | saved
@@ -246,5 +258,7 @@ def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
     that case, round up.
     """
     shares = samples // sampler.order.share_size
-    epoch = sampler.samples_per_epoch
-    return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)
+    length = sampler.samples_per_epoch
+    if length is not None and sampler.order.epochs_before(shares) < samples // length:
+        return shares + 1
+    return shares

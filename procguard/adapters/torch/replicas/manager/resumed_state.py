@@ -97,7 +97,10 @@ class ResumedState:
             parts[key].load(transform(state, lambda path, value: value))
 
     def _digest_weights(self) -> dict[str, bytes]:
-        """Read all of each parameter, because a write through ``.data`` leaves no other trace."""
+        """Return a checksum of each dense parameter, by name.
+
+        Read all of each parameter, because a write through ``.data`` leaves no other trace.
+        """
         dense = {name: parameter for name, parameter in self._parameters.items() if is_dense(parameter)}
         return dict(zip(dense, digests(list(dense.values())), strict=True))
 
@@ -130,6 +133,7 @@ class ResumedState:
 
 
 def clone_state(state: Any) -> Any:
+    """Copy a nested state, including its tensors."""
     if type(state) in _SCALARS:
         return state
     if type(state) in (list, tuple) and _SCALARS.issuperset(map(type, state)):
@@ -156,6 +160,7 @@ def restore_hyperparameters(group: dict[str, Any], values: dict[str, Any]) -> No
 
 
 def first_bytes(tensor: torch.Tensor) -> bytes:
+    """Return the first few elements of a tensor's memory, as a cheap sign of change."""
     values = tensor.detach().as_strided((min(FINGERPRINT_NUMEL, tensor.numel()),), (1,))
     return bytes(values.cpu().view(torch.uint8).tolist())
 

@@ -1,4 +1,7 @@
-"""Passes the state that a script registers with a Manager through the value encoder."""
+"""Converts the state that a script registers with a Manager to plain values, and back.
+
+Heals and checkpoints use no pickle, so they cannot hold a script's own objects directly.
+"""
 
 from __future__ import annotations
 

@@ -187,6 +187,7 @@ class TrainingManager(Manager):
         return self._driver.peer_has_finished(wait_s)
 
     def _on_peer_exit(self, notice: Notice) -> None:
+        """Notify the loop if a peer has exited because it finished training."""
         quorum = self._round.quorum if self._round else None
         stopping = (
             [participant.replica_id for participant in quorum.participants if participant.stops]
@@ -236,12 +237,14 @@ class TrainingManager(Manager):
         current = self._formed_round()
         if current.is_trial or not (self._has_own_barrier and self.confirms_steps):
             return None
-        current.totals = np.array(values, np.float64) * self.is_participating()
+        weight = 1.0 if self.is_participating() else 0.0
+        current.totals = np.array(values, np.float64) * weight
         current.has_reduced = True
         return current.totals
 
     @property
     def _has_own_barrier(self) -> bool:
+        """Whether the process group uses ProcGuard's commit barrier, which can also carry sums."""
         return getattr(self._pg.confirm, "__func__", None) is TorchProcessGroup.confirm
 
     def _start_barrier(self, current: Round) -> Any:
@@ -268,7 +271,8 @@ class TrainingManager(Manager):
         """
         self._stop_verifying()
         if self.has_peers:
-            check = self._heal_check = HealCheck(epoch)
+            check = HealCheck(epoch)
+            self._heal_check = check
             covers = self._state_check.covers
             self._verifier = Verifier(self, self._state, covers, check, model, optimizers, essential)
             if self._committed_step():
@@ -351,6 +355,7 @@ class TrainingManager(Manager):
 
     @property
     def _saving(self) -> ManagerCheckpoints | None:
+        """The checkpoints, or None if there are none or the final one has been written."""
         return self._checkpoints if self._checkpoints and self._checkpoints.is_open else None
 
     def _awaits_quorum(self) -> bool:
@@ -462,7 +467,8 @@ class TrainingManager(Manager):
             raise
         stops = False
         if self._checkpoints:
-            if stops := self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED):
+            stops = self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
+            if stops:
                 self._checkpoints.snapshots.announce_stop()
             try:
                 self._checkpoints.finish(
@@ -480,6 +486,7 @@ class TrainingManager(Manager):
             self._checkpoints.ctrl_c.raise_if_pending()
 
     def _end_training(self, *, is_complete: bool) -> None:
+        """Run the final checks, and decide whether this is the main process while that is still known."""
         if is_complete:
             loop_of(self).end_updates()
             self.verify_final_weights(min(FINAL_WEIGHTS_CHECK_TIMEOUT, self._options.timeout))

@@ -1,5 +1,9 @@
 """Checks each step's gradient norms before the commit, and has the job repeat a doubtful step.
 
+This tells faulty hardware from unusual data, which gives the same result twice. An *outlier* is an unusually
+large norm. An *audit* is a routine repeat (``audit_every``). A *recording* holds a rank's batches and RNG
+state. The Manager calls ``on_step_began``, ``_check`` and ``on_step_ended`` in each *attempt* at a step.
+
 1. A rank with an outlier fails the step, and its replica marks its next quorum request. In an audit, all do.
 2. In a marked quorum, all ranks exchange an ``_Offer``. The *suspect* and one peer swap their recordings if
    they can, and the other replicas replay their own.
@@ -58,14 +62,22 @@ BLAMES_MAX = 5
 _log = logging.getLogger(__name__)
 
 
+class _Identity(NamedTuple):
+    """Identifies the first attempt at a step."""
+
+    step: int
+    quorum_id: int
+    participants: int
+
+
 class _Offer(NamedTuple):
     """What one rank has kept of the step's first attempt."""
 
     identity: list[int]
-    """Equal on all ranks only if they can repeat the same attempt."""
+    """An ``_Identity`` and the number of attempts. Equal on all ranks only if they can repeat the step."""
     batch_number: int
     factor: float
-    """That of the rank's outlier, or 0."""
+    """The ``factor`` of the rank's outlier, or 0."""
     length: int
     """The bytes of its recording. Above ``SWAP_BYTES_MAX`` if a peer cannot use it."""
 
@@ -75,7 +87,8 @@ class _Step:
     """The first attempt at a step, and the progress of its repeats."""
 
     recording: Recording
-    identity: list[int]
+    identity: _Identity | None
+    """None on a spare, which took no part in that attempt."""
     batch_number: int | None
     attempts: int = 1
     outlier: Outlier | None = None
@@ -88,6 +101,8 @@ class _Step:
 
 
 class _Swap(NamedTuple):
+    """The two replicas that compute each other's samples, by their rank in the quorum."""
+
     suspect: int
     peer: int
     expected: list[Norms | None]
@@ -138,19 +153,30 @@ class GradientChecker:
         self._known_norms = state.gradient_norms
         self._history = NormHistory()
         self._budget = RepeatBudget()
-        self._recorder = self._loop.recorder = Recorder(model)
+        self._recorder = Recorder(model)
+        self._loop.recorder = self._recorder
         self.wants_repeat = False
         self.batch_number: int | None = None
         self._step: _Step | None = None
         self._swap: _Swap | None = None
         self._norms: Norms | None = None
         self._outlier: Outlier | None = None
-        self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
+        self._is_repeat = False
+        self._is_marked = False
+        """Whether any member of this attempt's quorum has requested a repeat."""
+        self._is_trial = False
+        self._was_blamed = False
         self._is_reproducible = True
         self._reports = ReportLimit()
         self._unchecked_because = ""
-        self._number = self._doubtful_until = -1
-        self._discards = self._blames = self._wasted = 0
+        self._number = -1
+        """The current step."""
+        self._doubtful_until = -1
+        """The step until which a failed audit of this rank is remembered."""
+        self._discards = 0
+        self._blames = 0
+        self._wasted = 0
+        """The repeats of this step that count toward the ``RepeatBudget``."""
         self._description = f"gradient checks with audit_every={audit_every}"
         manager.require_alike(self._description)
         manager.check_before_commit(self._check)
@@ -158,10 +184,12 @@ class GradientChecker:
     # --- the start of an attempt --------------------------------------------------------------------
 
     def on_step_began(self, current: Round, number: int) -> None:
+        """Replay a recording if the quorum repeats step ``number``, or else start a new recording."""
         manager = self._manager
         self._is_trial = current.is_trial or current.is_rehearsal
         if self._state.gradient_norms and self._state.gradient_norms is not self._known_norms:  # a peer's
-            self._history, self._known_norms = NormHistory(), self._state.gradient_norms
+            self._history = NormHistory()
+            self._known_norms = self._state.gradient_norms
             for norms in self._state.gradient_norms:
                 self._history.add(norms)
         if number != self._number:
@@ -180,17 +208,21 @@ class GradientChecker:
         self._unchecked_because = ""
         self._loop.models.forget_norms()
         if not self._is_repeat:
-            if self._is_marked and last and last.identity[:1] == [number] and not manager.has_healed():
+            is_same_step = last is not None and last.identity is not None and last.identity.step == number
+            if self._is_marked and last and is_same_step and not manager.has_healed():
                 # If the data caused the outlier, the discarded attempt must leave no trace on any replica.
                 self._recorder.rewind(last.recording)
             self._recorder.record()
             self._step = None
             if quorum is not None:
-                identity = [number, quorum.quorum_id.packed, manager.num_participants()]
+                identity = _Identity(number, quorum.quorum_id.packed, manager.num_participants())
                 self._step = _Step(self._recorder.current, identity, manager.batch_number())
 
     def _begin_repeat(self) -> bool:
-        """Returns False, on all ranks, if a replica has joined, left or healed since the first attempt."""
+        """Exchange the offers, swap two recordings if possible, and start the replay. Collective.
+
+        Returns False, on all ranks, if a replica has joined, left or healed since the first attempt.
+        """
         manager = self._manager
         step = self._step
         offer = None
@@ -201,19 +233,26 @@ class GradientChecker:
             if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
                 encoded = step.recording.encoded(step.results)
             is_intact = not (manager.has_healed() or step.recording.is_modified or step.is_rejected)
-            if is_intact and step.identity[::2] == [self._number, manager.num_participants()]:
+            first = step.identity
+            is_same_step = first is not None and first.step == self._number
+            if is_intact and first and is_same_step and first.participants == manager.num_participants():
                 length = encoded.length_bytes if encoded else SWAP_BYTES_MAX + 1
                 factor = step.outlier.factor if step.outlier else 0.0
-                offer = _Offer([*step.identity, step.attempts], step.batch_number, factor, length)
+                offer = _Offer([*first, step.attempts], step.batch_number, factor, length)
         rows = self._gather(offer)
-        if rows is None or not all(offer and offer[0] == rows[0][0][0] for row in rows for offer in row):
+        if rows is None or not all(map(all, rows)):
             return False
         offers = [[_Offer(*fields) for fields in row] for row in rows]
+        identity = offers[0][0].identity
+        if any(offer.identity != identity for row in offers for offer in row):
+            return False
         own = manager.participating_rank()
         if own is None or step is None:  # a spare only takes part in the exchanges
-            step = self._step = _Step(Recording(), [], None, offers[0][0].identity[-1])
+            step = _Step(Recording(), identity=None, batch_number=None, attempts=identity[-1])
+            self._step = step
         step.attempts += 1
-        self._wasted += not self._is_audited
+        if not self._is_audited:
+            self._wasted += 1
         recording = step.recording
         number = step.batch_number
         if pair := _pair(offers):
@@ -222,7 +261,8 @@ class GradientChecker:
                 return False
             expected = step.results
             if own in pair:
-                other = sum(pair) - own
+                suspect, peer = pair
+                other = peer if own == suspect else suspect
                 recording, expected = step.recording.decoded(contents[other][self._rank])
                 number = offers[other][0].batch_number
             self._swap = _Swap(*pair, expected)
@@ -233,9 +273,11 @@ class GradientChecker:
     # --- the end of an attempt ----------------------------------------------------------------------
 
     def _check(self) -> None:
+        """Assess this attempt's norms. The Manager calls this before each commit."""
         manager = self._manager
         # Reading from a GPU could block after a failure.
-        self._norms = norms = self._read_norms() if manager.errored() is None else None
+        norms = self._read_norms() if manager.errored() is None else None
+        self._norms = norms
         outlier = None
         if norms and self._finds_outliers:
             outlier = self._history.assess(norms, self._state.usual_norm)
@@ -249,6 +291,7 @@ class GradientChecker:
             self._check_first_attempt(outlier)
 
     def _check_first_attempt(self, outlier: Outlier | None) -> None:
+        """Fail the attempt and request a repeat, if an audit is due or an outlier can be checked."""
         manager = self._manager
         step = self._step
         if step is not None:
@@ -292,7 +335,9 @@ class GradientChecker:
         self._rejections.on_discard(norm)
         self._loop.rejected_step = self._number
         if step is not None and self._all_check:
-            step.is_rejected = self.wants_repeat = True  # a marked quorum makes the peers rewind too
+            # A marked quorum makes the peers rewind too.
+            step.is_rejected = True
+            self.wants_repeat = True
         text = self._describe(outlier)
         _log.warning(
             "In step %d, %s. The step is discarded, and cannot be checked by a repeat, because %s. Check "
@@ -310,6 +355,7 @@ class GradientChecker:
 
     @property
     def _all_check(self) -> bool:
+        """Whether all replicas run these checks, and would take part in a repeat."""
         members = self._manager.members()
         return all(self._description in Description.from_participant(member).lines for member in members)
 
@@ -333,6 +379,7 @@ class GradientChecker:
         return next((text for text, applies in obstacles.items() if applies), "")
 
     def _compare(self, outlier: Outlier | None) -> None:
+        """Compare a repeat with the earlier results, and apply the decision of ``rules``. Collective."""
         step = self._step
         swap = self._swap
         norms = self._norms
@@ -348,6 +395,7 @@ class GradientChecker:
         if rows is None:
             self._step = None
             return
+        # A replica's result is the worst of its ranks' results, field by field.
         results = {i: Result(*map(max, zip(*row, strict=True))) for i, row in enumerate(rows) if all(row)}
         limit = rules.AUDITED if self._is_audited else rules.SIMILAR
         if earlier is step.results:
@@ -366,6 +414,7 @@ class GradientChecker:
             self._announce(step, decision)
 
     def _announce(self, step: _Step, decision: Decision) -> None:
+        """Log the final decision, and report this replica's wrong result if it is blamed."""
         manager = self._manager
         number = self._number
         if decision.blamed:
@@ -383,7 +432,8 @@ class GradientChecker:
         self._is_reproducible &= decision.is_reproducible
         if manager.participating_rank() not in decision.blamed:
             return
-        self._was_blamed, self._blames = True, self._blames + 1
+        self._was_blamed = True
+        self._blames = self._blames + 1
         step.final_buffers = []
         self._report.mark_wrong_result()
         host = socket.gethostname()
@@ -394,6 +444,7 @@ class GradientChecker:
             _log.warning("%s: a repeat gave another result. They were not applied; check its hardware", text)
 
     def on_step_ended(self, *, committed: bool) -> None:
+        """Add a committed step to the history, or keep what the repeat of a discarded one needs."""
         step = self._step
         if committed:
             self._budget.on_commit(wasted_attempts=self._wasted)
@@ -402,7 +453,8 @@ class GradientChecker:
                 self._report_unchecked(self._outlier)
             if self._norms:
                 self._history.add(self._norms, self._outlier)
-                self._state.gradient_norms = self._known_norms = self._history.recent()
+                self._known_norms = self._history.recent()
+                self._state.gradient_norms = self._known_norms
                 self._state.usual_norm = self._history.usual or self._state.usual_norm
             if step is not None and step.final_generators is not None:
                 restore_generators(step.final_generators, 0)
@@ -439,6 +491,7 @@ class GradientChecker:
         return norms if norms and isfinite(sum(norms)) else None
 
     def _gather(self, value: Any) -> list[list[Any]] | None:
+        """Return every rank's value, by replica and then by rank, or None if the step has failed."""
         rows = gather_bytes(self._manager, self._rank, self._ranks, msgpack.encode(value))
         return rows and [[msgpack.decode(encoded) if encoded else None for encoded in row] for row in rows]
 

@@ -1,4 +1,9 @@
-"""Decides whether one rank's gradient norms are outliers, and whether to repeat or report one. Pure."""
+"""Decides whether one rank's gradient norms are outliers, and whether to repeat or report one. Pure.
+
+``GradientChecker`` calls this in every step. There are two ways to be an outlier. The total norm may be
+*extreme*, far above its recent values. Or single tensors may have jumped, by more than their own recent
+spread explains. Medians and percentiles are used throughout, so that one outlier does not hide the next.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,9 @@ WINDOW = 64
 STEPS_MIN = 16
 STEPS_MIN_FOR_EXTREMES = 4
 DEVIATIONS_MIN = 6.0
+"""The limit for a tensor's logarithmic norm, in robust standard deviations."""
 SPREAD_MIN = 0.05
-"""The limit in robust standard deviations of a tensor's logarithmic norm, and the smallest such deviation."""
+"""The smallest such standard deviation."""
 JUMP = 2.5
 """An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
 EXTREME = 20.0
@@ -77,6 +83,7 @@ class NormHistory:
         return max(median(self._totals), self._floor) if len(self._totals) >= STEPS_MIN_FOR_EXTREMES else None
 
     def assess(self, norms: Norms, usual_before_resume: float = 0.0) -> Outlier | None:
+        """Return how ``norms`` stand out from the history, or None if they do not."""
         if usual_before_resume and not self._floor:  # this process has yet to collect a history
             factor = hypot(*norms) / max([usual_before_resume, *self._totals])
             return Outlier(factor, is_extreme=True, is_unexplained=True) if factor >= UNEXPLAINED else None
@@ -110,10 +117,15 @@ class NormHistory:
         )
 
     def _deviations(self, index: int, norm: float) -> float:
+        """Return by how many robust standard deviations a tensor's logarithmic norm exceeds its median."""
         logs = [log(row[index]) for row in self._rows if row[index]]
-        if len(logs) < STEPS_MIN or log(norm / JUMP) < (middle := median(logs)):
+        if len(logs) < STEPS_MIN:
             return 0.0
-        spread = 1.4826 * median([abs(log - middle) for log in logs])
+        middle = median(logs)
+        if log(norm / JUMP) < middle:
+            return 0.0
+        # The factor turns the median absolute deviation of a normal distribution into its standard deviation.
+        spread = 1.4826 * median([abs(value - middle) for value in logs])
         return (log(norm) - middle) / max(spread, SPREAD_MIN)
 
 
@@ -147,14 +159,14 @@ class Rejections:
         self._limit = limit
         self._count = 0
         self._last_norm = 0.0
-        """That of the last discarded attempt, until a step commits without an outlier."""
+        """The norm of the last discarded attempt, until a step commits without an outlier."""
 
     def obstacle(self, norm: float, applied_norm: float, usual_norm: float, contributors: int) -> str:
         """Return why the step must commit, or an empty string.
 
         Args:
-            norm: that of this rank's own gradients.
-            applied_norm: that of the averaged gradients, as the script passes them to the optimizer.
+            norm: the norm of this rank's own gradients.
+            applied_norm: the norm of the averaged gradients, as the script passes them to the optimizer.
             contributors: how many ranks the average has.
         """
         if applied_norm < min(norm / (CLIPPED * contributors), UNEXPLAINED * usual_norm):
@@ -188,23 +200,27 @@ class ReportLimit:
         if step < self._step + REPORT_INTERVAL and outlier.factor < REPORT_GROWTH * self._factor:
             self._omitted += 1
             return None
-        omitted, self._step, self._factor, self._omitted = self._omitted, step, outlier.factor, 0
+        omitted = self._omitted
+        self._step = step
+        self._factor = outlier.factor
+        self._omitted = 0
         return omitted
 
 
 def _shape(norms: Norms) -> Norms:
+    """Return how the gradient is distributed over the tensors, as a unit vector."""
     total = hypot(*norms)
     return [norm / total for norm in norms]
 
 
-def distance(one: Norms, other: Norms) -> float:
+def distance(left: Norms, right: Norms) -> float:
     """Return the largest relative difference of a norm, from 0 to 1.
 
     Tiny gradients count less, because one that is zero in theory consists of rounding errors.
     """
-    if len(one) != len(other):
+    if len(left) != len(right):
         return 1.0
-    floor = 0.01 * min(hypot(*one), hypot(*other))
+    floor = 0.01 * min(hypot(*left), hypot(*right))
     return max(
-        (abs(a - b) / max(a, b, floor) for a, b in zip(one, other, strict=True) if a != b), default=0.0
+        (abs(a - b) / max(a, b, floor) for a, b in zip(left, right, strict=True) if a != b), default=0.0
     )

@@ -73,7 +73,8 @@ class Recording:
         batches = from_plain(plain, lambda: own)
         for key, template in own.items():
             if isinstance(template, UserDict):
-                data, batches[key] = batches[key], copy.copy(template)
+                data = batches[key]
+                batches[key] = copy.copy(template)
                 batches[key].data = data
         return Recording(generators, batches), extra
 
@@ -84,7 +85,8 @@ class Recorder:
     def __init__(self, model: nn.Module) -> None:
         self.current = Recording()
         self._generators = FrequentReader()
-        self._is_replaying = self._copies_large = False
+        self._is_replaying = False
+        self._copies_large = False
         self._loaders: dict[int, int] = {}
         self._deliveries = 0
         self._initial_buffers = [
@@ -95,6 +97,7 @@ class Recorder:
         self._first_buffers: Buffers = []
 
     def record(self) -> None:
+        """Start recording a new attempt."""
         self._copies_large = self._copies_large or self.current.is_modified
         self.current = Recording([self._generators.read()])
         self._is_replaying = False
@@ -115,12 +118,13 @@ class Recorder:
                 and buffer.numel() <= SMALL_ELEMENTS
                 and not (buffer.is_inference() or buffer.is_quantized)
             ):
-                found.append((module, name, buffer, content := torch.empty_like(buffer)))
+                content = torch.empty_like(buffer)
+                found.append((module, name, buffer, content))
                 copies.setdefault(buffer.dtype, []).append((content, buffer.detach()))
-            elif (identity := _identity(buffer)) and (
-                buffer.numel() <= SMALL_ELEMENTS or identity != initial
-            ):
-                found.append((module, name, buffer, buffer.detach().clone()))
+            else:
+                identity = _identity(buffer)
+                if identity and (buffer.numel() <= SMALL_ELEMENTS or identity != initial):
+                    found.append((module, name, buffer, buffer.detach().clone()))
         for pairs in copies.values():
             internals.copy_all(*zip(*pairs, strict=True))
         return found
@@ -137,6 +141,7 @@ class Recorder:
         restore_buffers(self._first_buffers)
 
     def read(self, source: Any, position: BatchPosition, *, is_stream: bool) -> Any:
+        """Return a copy of the recorded batch in a replay. Otherwise, load the batch and record it."""
         loader = self._loaders.setdefault(id(source), len(self._loaders))
         recording = self.current
         key = f"{loader} {position.share} {position.part}"
@@ -153,7 +158,10 @@ class Recorder:
             self.current.samples += samples
 
     def on_delivery(self) -> None:
-        """A replay does not load the batch, which may have drawn random numbers."""
+        """Record the RNG state as the script receives a batch, or restore it in a replay.
+
+        A replay does not load the batch, which may have drawn random numbers.
+        """
         self._deliveries += 1
         if self._deliveries < len(self.current.generators):
             self._generators.restore(self.current.generators[self._deliveries])
@@ -161,6 +169,7 @@ class Recorder:
             self.current.generators.append(self._generators.read())
 
     def _keep(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Copy a tensor for the recording. For a large one, only note its version to detect changes."""
         self.current.is_on_host &= tensor.is_cpu
         if self._copies_large or tensor.numel() <= SMALL_ELEMENTS or tensor.is_inference():
             return tensor.clone()
@@ -198,7 +207,11 @@ def _copied(value: Any, keep: Callable[[torch.Tensor], torch.Tensor], depth: int
             return tuple.__new__(type(value), copies) if isinstance(value, tuple) else copies
         result = copy.copy(value)
         is_record = dataclasses.is_dataclass(value) and hasattr(value, "__dict__")
-        items = result if isinstance(value, (dict, UserDict)) else vars(result) if is_record else {}
+        items: Any = {}
+        if isinstance(value, (dict, UserDict)):
+            items = result
+        elif is_record:
+            items = vars(result)
         for key in list(items):
             items[key] = _copied(items[key], keep, depth + 1)
     except Exception:  # noqa: BLE001 - a script's own class may forbid copies in any way

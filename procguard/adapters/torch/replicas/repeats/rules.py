@@ -2,6 +2,10 @@
 
 Two results can also differ because the script has randomness or state that a repeat does not restore. So a
 replica is blamed only if a *control* shows that other results of the step were reproduced.
+
+``GradientChecker`` repeats a step that has an unusually large gradient (an *outlier*), or as a routine
+*audit*. A *distance* is the relative difference between the gradient norms of two attempts, from 0 to 1. A
+replica that is *blamed* is considered to have faulty hardware.
 """
 
 from __future__ import annotations
@@ -11,10 +15,13 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 SIMILAR = 0.25
+"""The largest distance at which a repeat confirms an outlier."""
 REPRODUCED = 0.01
+"""The largest distance at which a peer's result is used."""
 AUDITED = 0.001
-"""The largest distances at which an outlier is confirmed, a peer's result is used, and an audit passes."""
+"""The largest distance at which an audit passes."""
 CONTROL_MARGIN = SIMILAR / REPRODUCED
+"""A distance counts as an error only if a control's distance is this many times smaller."""
 ATTEMPTS_MAX = 3
 AUDITS_REMEMBERED = 100
 
@@ -24,6 +31,7 @@ class Result(NamedTuple):
 
     nearest: float
     farthest: float
+    """The smallest and the largest distance from an earlier result."""
     is_outlier: bool
     has_failed_audit: bool = False
     """Whether the replica's results differed in one of the last ``AUDITS_REMEMBERED`` audits."""
@@ -69,16 +77,20 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
 def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> Decision:
     """Decide after every replica has computed its own samples again, in attempt number ``attempts``."""
     differing = {replica: result for replica, result in results.items() if result.farthest > limit}
+    # A latest result that matches one earlier result, but not another, shows which of them was wrong.
     unconfirmed = {
-        replica for replica, one in differing.items() if CONTROL_MARGIN * one.nearest > one.farthest
+        replica for replica, result in differing.items() if CONTROL_MARGIN * result.nearest > result.farthest
     }
     if unconfirmed and attempts < ATTEMPTS_MAX:
         return Decision(Action.REPEAT)
-    failing = differing.keys() | {replica for replica, one in results.items() if one.has_failed_audit}
+    failing = differing.keys() | {replica for replica, result in results.items() if result.has_failed_audit}
     is_common = limit == AUDITED and len(failing) > max(1, len(results) / 2)
-    if differing and is_common and not any(one.is_outlier for one in differing.values()):
+    if differing and is_common and not any(result.is_outlier for result in differing.values()):
         return Decision(Action.COMMIT, is_reproducible=False)  # as with a coin that the script flips
-    control = max([one.farthest for replica, one in results.items() if replica not in differing], default=1.0)
+    # A replica that never reproduces a result, while the others do, is erratic.
+    control = max(
+        [result.farthest for replica, result in results.items() if replica not in differing], default=1.0
+    )
     erratic = {replica for replica in unconfirmed if CONTROL_MARGIN * control <= differing[replica].nearest}
     blamed = tuple(sorted((differing.keys() - unconfirmed) | erratic))
     if erratic or any(differing[replica].is_outlier for replica in unconfirmed):

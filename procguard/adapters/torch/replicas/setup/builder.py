@@ -1,4 +1,9 @@
-"""``ReplicaBuilder``: the one setup sequence behind ``prepare`` and the framework integrations."""
+"""``ReplicaBuilder``: the one setup sequence behind ``prepare`` and the framework integrations.
+
+A front end calls ``connect_ranks`` to initialize ``torch.distributed``, ``detect_parallelism`` and
+``broadcast`` for its model, ``join`` to create the Manager, and ``loader`` to divide the data. Finally,
+``start`` loads the state from a checkpoint or a running peer.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +69,8 @@ class ReplicaBuilder:
             if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
                 return
             _init_process_group(device, -1 if rank is None else rank, ranks or -1)
-        self.rank, self.ranks = actual = dist.get_rank(), dist.get_world_size()
+        actual = dist.get_rank(), dist.get_world_size()
+        self.rank, self.ranks = actual
         if rank not in (None, self.rank) or ranks not in (None, self.ranks):
             raise UsageError(
                 f"rank={rank} and world_size={ranks} differ from torch.distributed's {actual}; omit them, "
@@ -80,7 +86,7 @@ class ReplicaBuilder:
         replica_local_keys: Sequence[str],
         hooks: Sequence[object] = (),
     ) -> TrainingManager:
-        """State checks ignore ``replica_local_keys``.
+        """Create the Manager, which joins the job. Its state checks ignore ``replica_local_keys``.
 
         Release f66c57f3 searched ``hooks`` for code that repairs gradients. The commit now checks for that.
         """
@@ -185,7 +191,8 @@ class ReplicaBuilder:
         is_mid_epoch: bool = False,
     ) -> None:
         """After a resume, have the first step undo what the script's repeated setup does to the state."""
-        saved, self._saved = self._saved, None
+        saved = self._saved
+        self._saved = None
         if saved is not None and saved.resumed_progress is not None:
             is_mid_epoch = is_mid_epoch or "in_epoch" in saved.resumed_progress
             manager.resumed = ResumedState(
@@ -193,7 +200,7 @@ class ReplicaBuilder:
             )
 
     def before_epoch_hooks(self, manager: TrainingManager, optimizer: Any, framework: StateFns) -> None:
-        """Call before a framework repeats its epoch-start hooks, whose effects a checkpoint already has."""
+        """Prepare to undo a framework's repeated epoch-start hooks, whose effects a checkpoint has."""
         self.keep_resumed_state(manager, [optimizer], lambda: {DEFAULT_PART: framework}, is_mid_epoch=True)
         if manager.resumed is not None:
             manager.resumed.epoch_begins()

@@ -21,7 +21,9 @@ ADDED_GROUPS_KEY = "added_groups"
 def register_parts(
     manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[Any, list[str]]:
-    """Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
+    """Register the model and each optimizer as a part of the Manager's state.
+
+    Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
 
     A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.

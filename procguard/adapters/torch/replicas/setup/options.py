@@ -32,7 +32,10 @@ class DataOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class SetupOptions:
-    """The first fields are the arguments of ``Manager`` whose defaults differ from its own."""
+    """A front end's keyword arguments, sorted by the component that uses them.
+
+    The first fields are the arguments of ``Manager`` whose defaults differ from its own.
+    """
 
     min_replica_size: int = 1
     use_async_quorum: bool = False  # the step count selects the batch, so a replica must heal first

@@ -129,10 +129,11 @@ def prepare(
     defaults = prepare.__kwdefaults__ or {}
     given = {name: passed[name] for name in defaults if passed[name] != defaults[name]}
     given.pop("scheduler_interval", None)
-    load, save = (manager_arguments.pop(name, None) for name in ("load_state_dict", "state_dict"))
+    load = manager_arguments.pop("load_state_dict", None)
+    save = manager_arguments.pop("state_dict", None)
     builder = ReplicaBuilder(given | manager_arguments)
-    for name in builder.options.data if loader is None else ():
-        raise UsageError(f"{name} requires a loader; pass one, or accumulate with model.no_sync()")
+    if loader is None:
+        _reject_data_options(builder)
     models = _as_list(model)
     optimizers = _as_list(optimizer)
     device = _validate(models, optimizers)
@@ -147,7 +148,7 @@ def prepare(
         module for module in models if len(models) == 1 or optimized & set(map(id, module.parameters()))
     ]
     layouts = [builder.detect_parallelism(module) for module in trained]
-    if len({layout[:2] for layout in layouts}) > 1:
+    if len({(layout.data_rank, layout.data_ranks) for layout in layouts}) > 1:
         raise UsageError("the models need different batches on the same rank; give them the same parallelism")
     for module in models:
         builder.broadcast(module)
@@ -186,17 +187,27 @@ def prepare(
         raise
 
 
+def _reject_data_options(builder: ReplicaBuilder) -> None:
+    if builder.options.data:
+        name = next(iter(builder.options.data))
+        raise UsageError(f"{name} requires a loader; pass one, or accumulate with model.no_sync()")
+
+
 def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, (list, tuple)) else [value]
 
 
 def _like(given: Any, results: list[Any]) -> Any:
-    return results if isinstance(given, list) else tuple(results) if isinstance(given, tuple) else results[0]
+    """Return ``results`` in the form of the argument ``given``: a list, a tuple or a single value."""
+    if isinstance(given, list):
+        return results
+    return tuple(results) if isinstance(given, tuple) else results[0]
 
 
 def _schedulers_for(
     optimizers: list[Any], given: Any, interval: str, *, has_loader: bool
 ) -> list[tuple[SchedulerLike | None, str]]:
+    """Return each optimizer's scheduler, or None, with the interval at which it is advanced."""
     if interval not in ("step", "epoch", "manual"):
         raise UsageError(f"scheduler_interval is {interval!r}; use 'step', 'epoch' or 'manual'")
     if interval == "epoch" and not has_loader:
@@ -208,7 +219,8 @@ def _schedulers_for(
         own = [
             i for i, candidate in enumerate(optimizers) if candidate is getattr(scheduler, "optimizer", None)
         ]
-        index = own[0] if own else 0 if len(optimizers) == 1 else None
+        default_index = 0 if len(optimizers) == 1 else None
+        index = own[0] if own else default_index
         if index is None or found[index][0] is not None:
             raise UsageError(
                 f"the scheduler {type(scheduler).__name__} needs an optimizer of its own among those "
@@ -234,6 +246,7 @@ def _wrap_optimizers(
 
 
 def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
+    """Raise ``UsageError`` for unsupported models or optimizers, and return the models' device."""
     are_modules = models and all(isinstance(model, nn.Module) for model in models)
     are_optimizers = optimizers and all(
         isinstance(optimizer, torch.optim.Optimizer) for optimizer in optimizers
@@ -252,7 +265,8 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
         raise UsageError(
             "ZeroRedundancyOptimizer is not supported; shard the optimizer state with fully_shard"
         )
-    reshard(model := nn.ModuleList(models))
+    model = nn.ModuleList(models)
+    reshard(model)
     is_wrapped = any(isinstance(optimizer, Optimizer) for optimizer in optimizers)
     if is_wrapped or any(wrapper_of(parameter) is not None for parameter in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")

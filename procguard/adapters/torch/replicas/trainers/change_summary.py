@@ -26,11 +26,10 @@ def summarize(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -
     if isinstance(value, (bool, int, float, str)):
         return repr(value)  # compare as text, because NaN != NaN
     if isinstance(value, torch.Tensor):
-        return (
-            None
-            if id(value) in ignored
-            else (id(value), None if value.is_inference() else internals.version_of(value))
-        )
+        if id(value) in ignored:
+            return None
+        version = None if value.is_inference() else internals.version_of(value)
+        return id(value), version
     if isinstance(value, nn.Module):
         value = list(islice(value.parameters(), SAMPLED_ITEMS))
     if not (depth and isinstance(value, (dict, list, tuple, set))):

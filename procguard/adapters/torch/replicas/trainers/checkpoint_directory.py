@@ -76,6 +76,7 @@ def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:
 def _publish(
     manager: Manager, loader: ElasticLoader, checkpoint: Path, target: Path, keep_other_files: bool
 ) -> None:
+    """Add ProcGuard's files to a staged checkpoint and move it, unless a peer has already done that."""
     (checkpoint / MANAGER_FILE).write_text(json.dumps(manager.state_dict()))
     if position := loader.state_dict():
         (checkpoint / DATA_FILE).write_text(json.dumps(position))

@@ -17,7 +17,9 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointWriter:
-    """The replicas that are not elected keep each write pending until the next commit.
+    """Runs the writes that a framework requests, if this replica is the elected writer.
+
+    The replicas that are not elected keep each write pending until the next commit.
 
     Args:
         is_written: returns whether a path holds a complete checkpoint of the current step.
@@ -58,6 +60,7 @@ class CheckpointWriter:
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
+        """Pass this replica's rank in the election to the framework, which treats rank 0 as the writer."""
         self._set_replica_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
@@ -79,7 +82,8 @@ class CheckpointWriter:
         if self.pending and self.is_true_on_all_ranks(bool(election and election.must_write())) and election:
             self._set_replica_rank(0)
             election.has_written = True
-            pending, self.pending = self.pending, {}
+            pending = self.pending
+            self.pending = {}
             with self._manager.pause_progress("checkpoint"):
                 for write in pending.values():
                     write()

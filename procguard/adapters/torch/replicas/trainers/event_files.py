@@ -27,7 +27,8 @@ def remove_own_events(directory: str, job_directory: str, since: float) -> None:
     path = Path(directory)
     with suppress(OSError):  # the directory may be remote, or another replica may be removing it
         for file in path.glob(f"events.out.tfevents.[0-9]*.{escape(socket.gethostname())}.{os.getpid()}.*"):
-            if int(file.name.split(".")[3]) >= int(since):
+            created_at = int(file.name.split(".")[3])
+            if created_at >= int(since):
                 file.unlink()
         if directory != job_directory and (remaining := set(os.listdir(path))) <= SETUP_FILES:
             for name in remaining:

@@ -1,4 +1,9 @@
-"""Warns once if a script's training step has a collective of its own, which covers only one replica."""
+"""Warns once if a script's training step has a collective of its own, which covers only one replica.
+
+Under torchrun, a call such as ``all_gather`` spans the whole job, so a loss that depends on it changes with
+replicas. During a step, the adapters wrap the collectives, and each wrapper checks which module has called
+it.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +43,10 @@ class OwnCollectives:
     def watching(self, framework: Any, *, has_peers: bool) -> Iterator[None]:
         owners = [(dist, COLLECTIVES), (framework, self._methods)]
         with ExitStack() as patches:
-            for owner, names in owners if has_peers and not self._has_warned else ():
-                watched = {name: self._watched(getattr(owner, name), name) for name in names}
-                patches.enter_context(replaced(vars(owner), watched))
+            if has_peers and not self._has_warned:
+                for owner, names in owners:
+                    watched = {name: self._watched(getattr(owner, name), name) for name in names}
+                    patches.enter_context(replaced(vars(owner), watched))
             yield
 
     def _watched(self, original: Callable[..., Any], name: str) -> Callable[..., Any]:

@@ -34,7 +34,8 @@ class DuplicateData:
 
     def record_gradient(self, gradient: torch.Tensor | None) -> bool:
         """Record a local gradient, before it is averaged. Returns whether this step needs the others too."""
-        if (is_due := self._is_check_step()) and _is_dense(gradient):
+        is_due = self._is_check_step()
+        if is_due and _is_dense(gradient):
             self._gradients.append(_fingerprint(gradient))
         return is_due
 
@@ -44,6 +45,7 @@ class DuplicateData:
         if not self._is_check_step() or manager.errored() is not None or manager.num_participants() < 2:
             return
         own = [_total(self._inputs), _total(self._gradients)]
+        # The maximum of the negated values gives the minimum, so one all-reduce shows whether all are equal.
         extremes = torch.tensor(
             [own, [-value for value in own]], dtype=torch.float64, device=loop_of(manager).device
         )

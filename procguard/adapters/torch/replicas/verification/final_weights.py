@@ -40,10 +40,21 @@ rank, and no complete snapshot would remain.
 
 
 class Differences(NamedTuple):
+    """The names of the parameters that have diverged, and of those that differ only by rounding."""
+
     errors: list[str]
     rounding: list[str]
     outvoted: tuple[int, ...] = ()
     """The replicas that differ from a strict majority, by their rank in the quorum."""
+
+
+class _Change(NamedTuple):
+    """How the parameters have changed outside the optimizer."""
+
+    writes: int
+    """The number of in-place writes."""
+    distance: float
+    """The L1 distance of the sampled values."""
 
 
 class FinalWeights:
@@ -56,7 +67,7 @@ class FinalWeights:
         self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [optimizer.register_step_post_hook(self._record) for optimizer in self._optimizers]
         self._hooks += [optimizer.register_step_pre_hook(self._calibrate) for optimizer in self._optimizers]
-        self._usual_change = (0, 0.0)
+        self._usual_change = _Change(0, 0.0)
         self._calibrations = 0
 
     def close(self) -> None:
@@ -75,6 +86,8 @@ class FinalWeights:
         parameters = enumerate(parameters_of(*self._optimizers))
         named = {self._names.get(id(parameter), f"parameter {i}"): parameter for i, parameter in parameters}
         named = {name: parameter for name, parameter in named.items() if name_filter(name)}
+        # The maximum of the sketches plus that of their negations is their spread. A replica that is not
+        # compared sends -inf.
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
         if named and self._is_unchanged_since_training():
             index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
@@ -89,8 +102,10 @@ class FinalWeights:
         errors = list[str]()
         rounding = list[str]()
         for (name, parameter), spread, norm in zip(named.items(), spreads, norms, strict=True):
-            if spread > 0:
-                (errors if spread > tolerance(parameter.dtype, steps) * norm else rounding).append(name)
+            if spread > 0 and spread > tolerance(parameter.dtype, steps) * norm:
+                errors.append(name)
+            elif spread > 0:
+                rounding.append(name)
         if not errors or replicas < 3:
             return Differences(errors, rounding)
         table = sketches.new_full((replicas, len(named), 3), -math.inf)
@@ -115,33 +130,40 @@ class FinalWeights:
         is_measurable = not torch.compiler.is_compiling() and self._last_snapshot is not None
         if is_measurable and self._calibrations < CALIBRATION_STEPS:
             self._calibrations += 1
-            changes, distance = self._change_since_step()
-            self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
+            change = self._change_since_step()
+            usual = self._usual_change
+            self._usual_change = _Change(
+                max(usual.writes, change.writes), max(usual.distance, change.distance)
+            )
 
-    def _change_since_step(self) -> tuple[int, float]:
-        """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
+    def _change_since_step(self) -> _Change:
+        """Return the change since the last optimizer step."""
         assert self._last_snapshot is not None
-        (changes, before) = self._last_snapshot
-        (present, now) = self._snapshot()
-        if [(tensor.dtype, tensor.device) for tensor in before] != [
-            (tensor.dtype, tensor.device) for tensor in now
-        ]:
-            return present - changes, math.inf
-        moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
-        return present - changes, float(sum(moved))
+        version_before, before = self._last_snapshot
+        version, now = self._snapshot()
+        writes = version - version_before
+        kinds_before = [(tensor.dtype, tensor.device) for tensor in before]
+        if kinds_before != [(tensor.dtype, tensor.device) for tensor in now]:
+            return _Change(writes, math.inf)
+        moved = [(old - new).abs().nan_to_num(0.0).sum() for old, new in zip(before, now, strict=True)]
+        return _Change(writes, float(sum(moved)))
 
     def _is_unchanged_since_training(self) -> bool:
         if self._last_snapshot is None:
             return False
-        changes, distance = self._change_since_step()
+        change = self._change_since_step()
+        usual = self._usual_change
         return (
-            changes in (0, self._usual_change[0])
-            and distance <= LOAD_THRESHOLD_FACTOR * self._usual_change[1] < math.inf
+            change.writes in (0, usual.writes)
+            and change.distance <= LOAD_THRESHOLD_FACTOR * usual.distance < math.inf
         )
 
 
 def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int, ...]:
-    """``table`` has a row of sketches per replica, which is infinite if the replica is not compared."""
+    """Return the replicas that differ from a strict majority, if there is one.
+
+    ``table`` has a row of sketches per replica, which is infinite if the replica is not compared.
+    """
     is_compared = table.isfinite().flatten(1).all(1)
     median = table[is_compared].median(0).values
     distances = (table - median).abs().amax(2)
@@ -153,6 +175,7 @@ def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
+    """Return a parameter's two dot products and its norm. Its blocks reuse ``basis`` with varying signs."""
     values = as_real(local(parameter).detach()).flatten()
     basis = basis[:, : len(values)].to(values.device)
     total = torch.zeros(3, dtype=torch.float64, device=values.device)

@@ -68,18 +68,20 @@ def compare(
     found = Difference([], [], [], [])
     prefixes = tuple(f".{name}." for name in essential)
     for path in sorted(ours | theirs, key=lambda path: isinstance(ours.get(path), torch.Tensor)):
-        one = _comparable(ours.get(path, _MISSING))
-        other = _comparable(theirs.get(path, _MISSING))
-        if isinstance(one, (dict, list, tuple)) or isinstance(other, (dict, list, tuple)):
+        own_value = _comparable(ours.get(path, _MISSING))
+        peer_value = _comparable(theirs.get(path, _MISSING))
+        if isinstance(own_value, (dict, list, tuple)) or isinstance(peer_value, (dict, list, tuple)):
             continue
-        if should_compare(path) and (distance := _distance(one, other, steps)):
+        if should_compare(path) and (distance := _distance(own_value, peer_value, steps)):
             key = path.strip(".")
             if not path.startswith(prefixes):
                 found.nonessential.append(key)
-            elif _is_finite(one) and not _is_finite(other):
+            elif _is_finite(own_value) and not _is_finite(peer_value):
                 found.peer_nonfinite.append(key)
+            elif distance <= 1:
+                found.rounding.append(key)
             else:
-                (found.rounding if distance <= 1 else found.errors).append(key)
+                found.errors.append(key)
     return found
 
 
@@ -93,26 +95,28 @@ def _is_finite(value: Any) -> bool:
     return not isinstance(value, torch.Tensor) or bool(value.isfinite().all())
 
 
-def _distance(one: Any, other: Any, steps: int) -> float:
+def _distance(own: Any, peer: Any, steps: int) -> float:
     """Return the difference in units of the rounding tolerance, so that values up to 1 are harmless."""
-    if isinstance(one, float) and isinstance(other, float):
-        if one == other or (math.isnan(one) and math.isnan(other)):
+    if isinstance(own, float) and isinstance(peer, float):
+        if own == peer or (math.isnan(own) and math.isnan(peer)):
             return 0.0
-        return 1.0 if math.isclose(one, other, rel_tol=1e-9) else math.inf
-    if not (isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor)):
-        return 0.0 if type(one) is type(other) and one == other else math.inf
-    if (one.shape, one.dtype) != (other.shape, other.dtype):
+        return 1.0 if math.isclose(own, peer, rel_tol=1e-9) else math.inf
+    if not (isinstance(own, torch.Tensor) and isinstance(peer, torch.Tensor)):
+        return 0.0 if type(own) is type(peer) and own == peer else math.inf
+    if (own.shape, own.dtype) != (peer.shape, peer.dtype):
         return math.inf
-    other = other.to(one.device)
-    if torch.equal(one, other):
+    peer = peer.to(own.device)
+    if torch.equal(own, peer):
         return 0.0
-    if not (one.is_floating_point() or one.is_complex()):
+    if not (own.is_floating_point() or own.is_complex()):
         return math.inf
-    limit = tolerance(one.dtype, steps)
-    wide = torch.promote_types(one.dtype, torch.float32)
-    if not torch.equal(one.isfinite(), other.isfinite()):
+    limit = tolerance(own.dtype, steps)
+    wide = torch.promote_types(own.dtype, torch.float32)
+    if not torch.equal(own.isfinite(), peer.isfinite()):
         return math.inf
-    one, other = (tensor.to(wide).nan_to_num(0.0, 0.0, 0.0) for tensor in (one, other))
-    apart = float((one - other).norm())
-    size = float(other.norm())
-    return apart / (limit * size) if size else math.inf if apart else 0.0
+    own, peer = (tensor.to(wide).nan_to_num(0.0, 0.0, 0.0) for tensor in (own, peer))
+    apart = float((own - peer).norm())
+    size = float(peer.norm())
+    if size:
+        return apart / (limit * size)
+    return math.inf if apart else 0.0

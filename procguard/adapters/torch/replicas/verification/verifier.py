@@ -1,4 +1,10 @@
-"""Detects replicas that have diverged, after a heal and at the end of training."""
+"""Detects replicas that have diverged, after a heal and at the end of training.
+
+To *heal* is to load a peer's state. If a replica's checksum differs soon afterward, the script probably has
+state that a heal does not cover. The replica then fetches the peer's state again, and ``before_load``
+compares the two to name the keys. A harmless difference is only logged. A harmful one is healed, and stops
+the job if it recurs.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +35,10 @@ def _likely_cause(current: Round, outvoted: Sequence[int]) -> str:
 
 
 def _suspect_source(current: Round) -> str:
-    """A corrupt source looks the same as unregistered state on all the replicas that healed from it."""
+    """Return a sentence that suspects the source of a heal if most replicas differ from it, or "".
+
+    A corrupt source looks the same as unregistered state on all the replicas that healed from it.
+    """
     divergence = current.plan.divergence if current.plan else None
     if divergence is None or len(divergence.odd) <= len(divergence.majority):
         return ""
@@ -70,7 +79,10 @@ class Verifier:
         allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
         on_outvoted: Callable[[], None],
     ) -> None:
-        """``current`` is the last round, or None if there is nothing to compare."""
+        """Compare the replicas' weights, once per step, and raise ``ReplicasDiverged`` if they differ.
+
+        ``current`` is the last round, or None if there is nothing to compare.
+        """
         step = self._state.progress.step
         if self._error:
             raise ReplicasDiverged(self._error)
@@ -105,7 +117,8 @@ class Verifier:
 
     def before_load(self, current: Round) -> None:
         """Raise if a member has diverged permanently, and review a heal that follows a mismatch."""
-        for participant in current.quorum.participants if current.quorum else ():
+        participants = current.quorum.participants if current.quorum else ()
+        for participant in participants:
             if has_diverged(participant):
                 raise ReplicasDiverged(participant.stop_reason)
         divergence = current.plan.divergence if current.plan else None

@@ -1,6 +1,10 @@
 """Heals, saves and rolls back the LR schedulers and ``GradScaler`` objects that a script has not registered.
 
 An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``.
+
+That search is slow, so it runs only at the start, when loaded state has no owner yet, and when the learning
+rate changes for no known reason. The script steps these schedulers itself, even after a discarded step. Each
+step therefore begins with a snapshot, to which ``undo`` returns.
 """
 
 from __future__ import annotations
@@ -40,6 +44,8 @@ _log.addFilter(once_per_console)
 
 
 class _Snapshot(NamedTuple):
+    """The schedulers' states and the parameter groups' hyperparameters at the start of a step."""
+
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
     managed_last_epochs: list[Any]
@@ -66,7 +72,9 @@ class DiscoveredState:
         """State dicts from a peer or checkpoint, for schedulers and scalers that are not yet discovered."""
         self._snapshot: _Snapshot | None = None
         self._scaler_snapshots: list[Any] = []
-        self._needs_rollback = self._has_stepped = self._schedules_first = False
+        self._needs_rollback = False
+        self._has_stepped = False
+        self._schedules_first = False
         self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
         self._unexplained_lr_changes = 0
@@ -76,7 +84,8 @@ class DiscoveredState:
 
     def resumed(self) -> None:
         """Have the first step undo a script's fast-forwarding of a scheduler that is already restored."""
-        self._needs_rollback, self._snapshot = True, self._take_snapshot()
+        self._needs_rollback = True
+        self._snapshot = self._take_snapshot()
 
     def state_replaced(self) -> None:
         self._snapshot = None
@@ -116,8 +125,9 @@ class DiscoveredState:
 
     def undo(self) -> None:
         """Roll back the schedulers and scalers after a discarded step or a resume. Otherwise, do nothing."""
-        marks, self._scaler_snapshots = self._scaler_snapshots, []
-        for scaler, state in zip(self._scalers, marks, strict=False):
+        scaler_states = self._scaler_snapshots
+        self._scaler_snapshots = []
+        for scaler, state in zip(self._scalers, scaler_states, strict=False):
             scaler.load_state_dict(state)
         if not self._needs_rollback or self._snapshot is None:
             return
@@ -143,9 +153,8 @@ class DiscoveredState:
                 continue
             self._synced_last_epochs[name] = scheduler.last_epoch
             groups = scheduler.optimizer.param_groups
-            own = [float(getattr(scheduler, field)) for field in PLATEAU_FIELDS] + [
-                float(g["lr"]) for g in groups
-            ]
+            own = [float(getattr(scheduler, field)) for field in PLATEAU_FIELDS]
+            own += [float(group["lr"]) for group in groups]
             values = (self._manager.gather_between_steps(own) or [own])[0]
             if dist.is_initialized() and dist.get_world_size() > 1:
                 shared = torch.tensor(values, dtype=torch.float64, device=self._loop.device)
@@ -202,27 +211,29 @@ class DiscoveredState:
         states = {name: clone_values(scheduler.state_dict()) for name, scheduler in self._live_schedulers()}
         return _Snapshot(states, groups, [_last_epoch(scheduler) for scheduler in self._managed])
 
-    def _restore_groups(self, mark: _Snapshot) -> None:
-        for group, values in zip(self._groups(), mark.groups, strict=False):
+    def _restore_groups(self, snapshot: _Snapshot) -> None:
+        for group, values in zip(self._groups(), snapshot.groups, strict=False):
             restore_hyperparameters(group, values)
 
-    def _has_advanced(self, mark: _Snapshot) -> bool:
+    def _has_advanced(self, snapshot: _Snapshot) -> bool:
         return any(
-            name in mark.schedulers and _last_epoch(scheduler) != mark.schedulers[name].get("last_epoch")
+            name in snapshot.schedulers
+            and _last_epoch(scheduler) != snapshot.schedulers[name].get("last_epoch")
             for name, scheduler in self._live_schedulers()
         )
 
     def _may_have_new_scheduler(self) -> bool:
-        mark = self._snapshot
-        if mark is None or mark.managed_last_epochs != [
+        """Return whether a search is due, because a scheduler is gone or a rate has changed unexplained."""
+        snapshot = self._snapshot
+        if snapshot is None or snapshot.managed_last_epochs != [
             _last_epoch(scheduler) for scheduler in self._managed
         ]:
             return False
-        if mark.schedulers.keys() != dict(self._live_schedulers()).keys():
+        if snapshot.schedulers.keys() != dict(self._live_schedulers()).keys():
             return True
-        if self._has_advanced(mark):
+        if self._has_advanced(snapshot):
             return False
-        pairs = zip(self._groups(), mark.groups, strict=False)
+        pairs = zip(self._groups(), snapshot.groups, strict=False)
         if all(
             not isinstance(rate := group.get("lr"), float) or rate == old.get("lr") for group, old in pairs
         ):
@@ -234,6 +245,7 @@ class DiscoveredState:
         return True
 
     def _search(self) -> None:
+        """Find new schedulers and a missing scaler, and load any state that is waiting for them."""
         objects = _referrers([*self._optimizers, *self.wrappers])
         for name, scheduler in self._named([*filter(self.acts_on_optimizer, objects)]).items():
             if self._schedulers.get(name) is not scheduler and self._can_send(scheduler):
@@ -293,6 +305,7 @@ class DiscoveredState:
 
 
 def _referrers(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the schedulers that refer to these optimizers, directly or through their ``__dict__``."""
     found = internals.referrers(*optimizers)
     if attributes := [referrer for referrer in found if type(referrer) is dict and "optimizer" in referrer]:
         found += internals.referrers(*attributes)
@@ -316,6 +329,7 @@ def _enabled_scalers() -> list[Any]:
 
 
 def _sort_key(scheduler: Any) -> str:
+    """Return a key that orders schedulers identically in all processes, by their settings."""
     values = vars(scheduler)
     code = [
         getattr(getattr(function, "__code__", None), "co_firstlineno", 0)

@@ -72,7 +72,8 @@ class PreparedModel(DistributedDataParallel):
             for tensor in self._averaged.tensors:
                 if type(tensor) is not nn.Parameter and is_dtensor(tensor):
                     gradient = torch.zeros_like(tensor) if tensor.grad is None else tensor.grad
-                    gradients += [] if tensor.grad is None else [local(gradient)]
+                    if tensor.grad is not None:
+                        gradients.append(local(gradient))
                     by_layout.setdefault((tensor.device_mesh, tensor.placements), []).append(
                         torch.linalg.vector_norm(gradient, norm_type, dtype=_wide(gradient.dtype))
                     )
@@ -99,6 +100,7 @@ class PreparedModel(DistributedDataParallel):
         wants_all = self._duplicates is not None and self._duplicates.record_gradient(parameter.grad)
         super()._on_gradient(parameter)
         if wants_all:
+            # This ends the muting, so that the next gradient calls this method too.
             self._arrivals.take()
 
     def _before_forward(self) -> None:
@@ -213,10 +215,12 @@ class PreparedOptimizer(Optimizer):
         )
 
     def _misuse_message(self) -> str | None:
-        position = self._scheduler_position()
+        """Return what the training loop has done wrong in this step, or None."""
+        step, scheduler_epoch = self._scheduler_position()
+        last_step, last_scheduler_epoch = self._last_scheduler_position
         sampler = self._prepared_step.sampler
         models = self._prepared_step.models
-        if position[0] == self._last_scheduler_position[0] and position != self._last_scheduler_position:
+        if step == last_step and scheduler_epoch != last_scheduler_epoch:
             return (
                 "scheduler.step() was called by the training loop, but optimizer.step() already advances the "
                 "scheduler passed to prepare(); remove that call, or keep it and do not pass the scheduler"

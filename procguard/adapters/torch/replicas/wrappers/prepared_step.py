@@ -1,4 +1,9 @@
-"""Commits each training step atomically across all optimizers of one ``prepare`` call."""
+"""Commits each training step atomically across all optimizers of one ``prepare`` call.
+
+Each ``PreparedOptimizer`` passes its ``step`` call here. The last optimizer to step runs the commit, and
+updates only if that succeeds. An earlier one updates immediately, after a backup that a failed commit
+restores.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +95,7 @@ class PreparedStep:
         return self._commit(*updates)
 
     def end(self) -> None:
+        """Commit a step in which only some of the optimizers have stepped."""
         if self.has_updates and self._manager.is_in_step():
             self._commit()
 
@@ -97,6 +103,7 @@ class PreparedStep:
         self._updates.end(committed=False)
 
     def _commit(self, *updates: Callable[[], None]) -> bool:
+        """Try to commit. On success, apply ``updates`` and advance the schedulers."""
         manager = self._manager
         sampler = self.sampler
         stepped = list(self._updates.counts)
@@ -117,7 +124,7 @@ class PreparedStep:
             update()
         epochs = 0 if sampler is None else sampler.epoch - epoch
         for index, optimizer in enumerate(self.optimizers):
-            optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)
+            optimizer.advance_scheduler(steps=1 if index in stepped else 0, epochs=epochs)
         if self._checks_lr_decay:
             self._checks_lr_decay = not (epoch or epochs or self._warn_if_lr_decays_fast())
         return True

@@ -56,6 +56,7 @@ class Updates:
         """Freed at the end of each step, so that the next step's activations can use the memory."""
 
     def record_step(self, index: int) -> bool:
+        """Count one call, and return whether every optimizer has now stepped."""
         self.counts[index] += 1
         return len(self.counts) == len(self._optimizers)
 
@@ -64,9 +65,10 @@ class Updates:
             self._backups[index] = Backup(self._optimizers[index])
 
     def end(self, *, committed: bool) -> None:
-        # Roll back in reverse order, because optimizers may share parameters.
-        for index in () if committed else reversed(self._backups):
-            self._backups[index].restore()
+        if not committed:
+            # Roll back in reverse order, because optimizers may share parameters.
+            for index in reversed(self._backups):
+                self._backups[index].restore()
         self.counts = Counter()
         self._backups = {}
 
