@@ -261,3 +261,6 @@ class ManagerCheckpoints:
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)
                 self.snapshots.set_blocked(True)
+
+
+_job_of = job_of  # its name in release c66d7425
