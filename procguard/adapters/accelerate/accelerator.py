@@ -1,4 +1,9 @@
-"""A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function."""
+"""A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function.
+
+It collects the objects that the script prepares, and joins the job once it has a model, an optimizer and a
+loader. The prepared loader then calls ``begin_step`` before each batch, and the prepared optimizer calls
+``commit_step`` before each update. One elected replica writes checkpoints and logs.
+"""
 
 from __future__ import annotations
 
@@ -183,10 +188,10 @@ class Accelerator(accelerate.Accelerator):
         return scheduler
 
     def _set_rate(self, scheduler: CommittingScheduler) -> None:
+        """Decide whether a scheduler advances once per step, or once per replica of the step."""
         if scheduler.step_with_optimizer:
-            scheduler.repeat_per_replica = (
-                self._schedule_counts or self._default_counts(scheduler)
-            ) == "batches"
+            counts = self._schedule_counts or self._default_counts(scheduler)
+            scheduler.repeat_per_replica = counts == "batches"
 
     def _default_counts(self, scheduler: CommittingScheduler) -> str:
         """Return the default of ``schedule_counts``, and log it if the choice matters."""
@@ -231,7 +236,7 @@ class Accelerator(accelerate.Accelerator):
         positions = [
             getattr(scheduler.scheduler, "last_epoch", None) for scheduler in self._prepared_schedulers
         ]
-        return positions, [float(group.get("lr") or 0) for group in groups]
+        return Rates(positions, [float(group.get("lr") or 0) for group in groups])
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""
@@ -250,13 +255,14 @@ class Accelerator(accelerate.Accelerator):
 
     def _parameters(self) -> list[Any]:
         return [
-            p
+            parameter
             for optimizer in self._prepared_optimizers
             for group in optimizer.param_groups
-            for p in group["params"]
+            for parameter in group["params"]
         ]
 
     def _join(self) -> None:
+        """Join the job, unless this replica has joined or still lacks a model, an optimizer or a loader."""
         optimized = set(map(id, self._parameters()))
         trained = [module for module in self._modules if optimized & set(map(id, module.parameters()))]
         if self._manager is not None or self._train_loader is None or not trained:
@@ -309,8 +315,9 @@ class Accelerator(accelerate.Accelerator):
         """Accumulate gradients until the step's last batch, for which ``sync_gradients`` is True."""
         syncs = self.sync_gradients or self.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         with ExitStack() as stack:
-            for model in () if syncs else models:
-                stack.enter_context(self.no_sync(model))
+            if not syncs:
+                for model in models:
+                    stack.enter_context(self.no_sync(model))
             yield
 
     def backward(self, loss: Any, **kwargs: Any) -> None:
@@ -323,7 +330,8 @@ class Accelerator(accelerate.Accelerator):
         if sampler.global_batch is None:
             super().backward(loss, **kwargs)
             return
-        kept, self._gradients = self._gradients, KeptGradients()
+        kept = self._gradients
+        self._gradients = KeptGradients()
         kept.restore()
         super().backward(loss / sampler.batches_in_step, **kwargs)
         if not sampler.has_all_batches:
@@ -375,6 +383,7 @@ class Accelerator(accelerate.Accelerator):
         return False
 
     def _check_step(self) -> None:
+        """Raise ``UsageError`` if the update would use unaveraged gradients or an unsaved scheduler."""
         if self.manager.errored() is not None:
             return
         models = loop_of(self.manager).models
@@ -384,8 +393,8 @@ class Accelerator(accelerate.Accelerator):
                 "optimizer.step() was called without a backward pass on the step's last batch; call "
                 "accelerator.backward(loss) for every batch, with 0 * loss to skip one"
             )
-        for parameter in models.not_averaged(self._parameters()):
-            raise unknown_parameter_error(parameter)
+        if unknown := models.not_averaged(self._parameters()):
+            raise unknown_parameter_error(unknown[0])
         is_scheduled = any(
             "initial_lr" in group
             for optimizer in self._prepared_optimizers
@@ -438,7 +447,8 @@ class Accelerator(accelerate.Accelerator):
         resumed = self._pending_states or {}
         self._pending_states = None
         for name, states in resumed.items():
-            if len(states) != (own := len(self._stateful_objects()[name])):
+            own = len(self._stateful_objects()[name])
+            if len(states) != own:
                 _log.warning("The checkpoint has %d %s, but this run has %d", len(states), name, own)
 
     def _heal(self, state: dict[str, Any]) -> None:

@@ -56,9 +56,8 @@ class CommittingScheduler(AcceleratedScheduler):
         if self.accelerator.step_failed or self.accelerator.is_catching_up:
             return
         follows_update = self.step_with_optimizer and self.gradient_state.sync_gradients
-        for _ in range(
-            self.accelerator.replicas_in_step if follows_update and self.repeat_per_replica else 1
-        ):
+        repeats = self.accelerator.replicas_in_step if follows_update and self.repeat_per_replica else 1
+        for _ in range(repeats):
             if follows_update:
                 self._warn_if_past_end()
             super().step(*args, **kwargs)

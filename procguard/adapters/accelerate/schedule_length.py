@@ -1,4 +1,9 @@
-"""Reads after how many ``step()`` calls a learning rate schedule ends."""
+"""Reads after how many ``step()`` calls a learning rate schedule ends.
+
+``Accelerator`` uses the length to choose how often a scheduler advances, and to warn if it ends too early or
+too late. Most schedulers keep it in their state. For a ``LambdaLR``, the function is probed at powers of two,
+and the point at which it reaches zero is found by bisection.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +28,9 @@ def schedule_length(scheduler: Any) -> int | None:
 
 def _length_in(state: Mapping[str, Any]) -> int | None:
     if (phase := last_phase(state)) is not None:
-        last = _length_in(phase[1])
-        return None if last is None else phase[0] + last
+        start, phase_state = phase
+        last = _length_in(phase_state)
+        return None if last is None else start + last
     # A LinearLR or ConstantLR that raises the rate is a warmup, and training is meant to outlast it.
     decays = "power" in state or state.get("end_factor", 1) < state.get("start_factor", 1)
     length = state.get("total_steps") or state.get("T_max") or (decays and state.get("total_iters"))

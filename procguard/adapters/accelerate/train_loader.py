@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from accelerate.utils import send_to_device
 
@@ -15,10 +15,14 @@ from procguard.adapters.torch.replicas.loop.position import Counting
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.errors import UsageError
 
-Rates = tuple[list[Any], list[float]]
-"""The positions of the prepared schedulers, and the learning rates."""
-
 _log = logging.getLogger(__name__)
+
+
+class Rates(NamedTuple):
+    """The positions of the prepared schedulers, and the learning rates."""
+
+    positions: list[Any]
+    learning_rates: list[float]
 
 
 class TrainLoader:
@@ -51,13 +55,17 @@ class TrainLoader:
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
-        self._uses_epochs_iterator = self._is_told_epoch = self._has_looped = self._has_loaded_state = False
+        self._uses_epochs_iterator = False
+        self._is_told_epoch = False
+        self._has_looped = False
+        self._has_loaded_state = False
         self._registered_state: Callable[[], Any] = list
         self._iterator: Callable[[], Any] = lambda: None
         self._rates: Rates | None = None
         """The result of ``_read_rates`` just before the code that a restarted script repeats."""
 
     def connect(self, elastic: ElasticLoader, registered_state: Callable[[], Any]) -> None:
+        """Attach the loader that ``prepare()`` has created, once the replica has joined the job."""
         self._elastic = elastic
         self._registered_state = registered_state
         order = elastic.sampler.order
@@ -73,7 +81,10 @@ class TrainLoader:
             )
 
     def on_state_loaded(self) -> None:
-        """The script has called ``load_state``, so it restores its own counters too."""
+        """Continue at the loaded epoch.
+
+        The script has called ``load_state``, so it restores its own counters too.
+        """
         self._has_loaded_state = True
         self._rates = None
         self.set_epoch(self.epoch)
@@ -151,6 +162,7 @@ class TrainLoader:
         return batches
 
     def _batches(self) -> Iterator[Any]:
+        """Yield the batches of the script's next epoch, or none if the job has completed it."""
         accelerator = self._accelerator
         elastic = self.elastic
         loop = loop_of(accelerator.manager)
@@ -187,11 +199,17 @@ class TrainLoader:
         self._rates = self._read_rates()
 
     def _warn_if_rates_changed(self) -> None:
-        before, self._rates = self._rates, None
-        if before is not None and before[0] == (now := self._read_rates())[0] and before != now:
+        """Warn if the script has changed a learning rate between two epochs, without a scheduler."""
+        before = self._rates
+        self._rates = None
+        if before is None:
+            return
+        now = self._read_rates()
+        if before.positions == now.positions and before.learning_rates != now.learning_rates:
             loop_of(self._accelerator.manager).guesses.on_rate_changed()
 
     def _follow_own_loop(self) -> None:
+        """Find the epoch at which the script's own loop begins, and warn if that is a guess."""
         manager = self._accelerator.manager
         guesses = loop_of(manager).guesses
         is_first = not self._has_looped

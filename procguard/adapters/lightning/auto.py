@@ -59,7 +59,8 @@ def _devices(arguments: Mapping[str, Any], replicas: int | None) -> Any:
         count = int(devices) if isinstance(devices, (int, str)) else len(devices)
         if count == processes:
             return devices
-        if count != 1 and (wanted := count * arguments.get("num_nodes", 1)) != total:
+        wanted = count * arguments.get("num_nodes", 1)
+        if count != 1 and wanted != total:
             raise UsageError(
                 f"Trainer(devices={devices!r}) asks for {wanted} ranks, but {total} were launched; make "
                 f"--replicas times --nproc-per-node equal {wanted}, or set devices='auto'"
@@ -89,6 +90,7 @@ class DDPLikeStrategy(ProcGuardStrategy):
         self._script_options = {name: getattr(trainer, name, None) for name in CONVERTED_OPTIONS}
 
     def _elastic_loader(self, dataloader: Any) -> ElasticLoader:
+        """Build the loader with DDP's batches, and convert the Trainer's batch counts to steps."""
         replica = self._replica
         trainer = self._trainer
         accumulation, limit, interval = (self._script_options[name] for name in CONVERTED_OPTIONS)

@@ -86,6 +86,8 @@ def _tokens(pickled: bytes) -> Iterator[Any]:
         if opcode.name.endswith("PUT") or opcode.name == "MEMOIZE":
             memo[len(memo) if argument is None else argument] = token
         elif opcode.name.endswith("GET"):
-            yield (token := memo[argument])
+            token = memo[argument]
+            yield token
         elif opcode.name not in ("PROTO", "FRAME"):
-            yield (token := (opcode.name,) if argument is None else argument)
+            token = (opcode.name,) if argument is None else argument
+            yield token

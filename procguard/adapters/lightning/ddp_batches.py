@@ -1,4 +1,8 @@
-"""Lists the batches that all ranks of a Lightning DDP job load in an epoch, step by step."""
+"""Lists the batches that all ranks of a Lightning DDP job load in an epoch, step by step.
+
+``DDPLikeStrategy`` uses this list as its batch sampler, so that each step has the samples that it has under
+DDP, however many replicas are alive.
+"""
 
 from __future__ import annotations
 

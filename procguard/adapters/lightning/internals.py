@@ -142,7 +142,8 @@ class TrainingLoops:
 
     def take_early_stop(self) -> bool:
         """Return whether ``EarlyStopping`` ended the loaded training, and the limits are still the same."""
-        stop, self._early_stop = self._early_stop, None
+        stop = self._early_stop
+        self._early_stop = None
         return stop == self._limits
 
     @property
@@ -154,7 +155,8 @@ class TrainingLoops:
         """Snapshot the progress counters. Call this before fetching the first batch of a step."""
         self._step_start_counters = self._counters()
         if self._mid_epoch_counters is not None:
-            resumed, self._mid_epoch_counters = self._mid_epoch_counters, None
+            resumed = self._mid_epoch_counters
+            self._mid_epoch_counters = None
             self.load_state_dict(resumed)
 
     def end_training(self) -> None:
@@ -169,7 +171,8 @@ class TrainingLoops:
         self._early_stop = self._limits if has_stopped else None
         if not self._epoch.batch_progress.is_last_batch:
             for counters in self._step_start_counters[EPOCH_PROGRESS_KEY].values():
-                counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
+                counters["processed"] = max(0, counters["started"] - 1)
+                counters["completed"] = counters["processed"]
 
     def rewind_step(self) -> None:
         """Remove a failed step's ``zero_grad`` calls from Lightning's progress counters.
@@ -186,6 +189,7 @@ class TrainingLoops:
         return bool(self._trainer._logger_connector.should_update_logs)
 
     def time_intervals(self) -> list[Interval]:
+        """Return the checkpoint and validation intervals that are durations."""
         found = [
             Interval(callback, "_last_time_checked", callback._train_time_interval.total_seconds())
             for callback in self._trainer.callbacks
@@ -311,6 +315,7 @@ class TrainingLoops:
         self._trainer.precision_plugin._after_closure(self._trainer.lightning_module, optimizer)
 
     def skip_gradient_hooks_once(self) -> None:
+        """Make Lightning skip the hooks that ``run_gradient_hooks`` has already run in this step."""
         attributes = vars(self._trainer.precision_plugin)
         attributes["_after_closure"] = lambda *args: attributes.pop("_after_closure")
 
@@ -323,7 +328,8 @@ class TrainingLoops:
         trainer = self._trainer
         connector = self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # adopt the peer's checkpoint directory
-            if "dirpath" in (peer := state["callbacks"].get(callback.state_key, {})):
+            peer = state["callbacks"].get(callback.state_key, {})
+            if "dirpath" in peer:
                 callback.dirpath = peer["dirpath"]
             # Keep ModelCheckpoint from saving the loaded step a second time.
             callback._last_global_step_saved = state["global_step"]
@@ -417,7 +423,8 @@ class TrainingLoops:
             # A float val_check_interval means validating at the end of the epoch.
             if isinstance(getattr(trainer, "val_check_interval", None), float):
                 trainer.val_check_batch = math.inf
-        fetcher.done = progress.is_last_batch = is_last
+        fetcher.done = is_last
+        progress.is_last_batch = is_last
 
     def fetch(self) -> Any:
         batch, _, _ = next(self._fit._combined_loader)
@@ -480,7 +487,8 @@ def has_version(logger: Any) -> bool:
 
 def set_version(logger: Any, version: int | str) -> None:
     """Close the files of a TensorBoard or CSV logger, and redirect it to the directory for ``version``."""
-    logger._version, opened = version, logger._experiment
+    logger._version = version
+    opened = logger._experiment
     if isinstance(logger, CSVLogger):
         logger._experiment = SharedCSVWriter(logger.log_dir)
         logger._experiment.hparams = getattr(opened, "hparams", {})
@@ -526,6 +534,7 @@ def _fast_state_dict(progress: Any) -> dict[str, Any]:
 
 
 def _rebase_counters(peer: Any, current: Any, at_step_start: Any) -> Any:
+    """Return the peer's counters plus the local changes since the start of the step."""
     if isinstance(current, dict):
         return {name: _rebase_counters(peer[name], current[name], at_step_start[name]) for name in current}
     if isinstance(current, bool):

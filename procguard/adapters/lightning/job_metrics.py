@@ -31,7 +31,8 @@ def average_metrics(
     if not names or manager.should_stop():
         return
     own = [float(metrics.get(name, math.nan)) for name in names]
-    rows = manager.gather_between_steps([*own, *(name in metrics for name in names)]) or []
+    is_present = [1.0 if name in metrics else 0.0 for name in names]
+    rows = manager.gather_between_steps([*own, *is_present]) or []
     for index, name in enumerate(names):
         values = [row[index] for row in rows if row[len(names) + index]]
         if values and len(rows) > 1:

@@ -17,7 +17,10 @@ def read_modes(model: nn.Module) -> dict[str, bool]:
 
 
 def load_modes(model: nn.Module, modes: dict[str, bool]) -> None:
-    """Does not call ``train()``, because an override may change weights that were loaded with the modes."""
+    """Restore the result of ``read_modes``.
+
+    Does not call ``train()``, because an override may change weights that were loaded with the modes.
+    """
     for name, module in model.named_modules():
         for mode in MODES:
             if (value := modes.get(f"{mode} {name}")) is not None:

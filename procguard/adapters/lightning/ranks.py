@@ -23,7 +23,9 @@ class ReplicaStrategy(BaseStrategy):
 
     # The rank attributes and world_size are set explicitly, because Lightning's cluster environment would
     # merge all replicas of a Slurm job into one world.
-    global_rank = local_rank = node_rank = 0
+    global_rank = 0
+    local_rank = 0
+    node_rank = 0
     world_size = 1
 
     def __init__(self, replica: ReplicaBuilder) -> None:
@@ -68,7 +70,9 @@ class ReplicaStrategy(BaseStrategy):
             self.use_mesh(self._mesh)
 
     def _set_replica_index(self, replica_index: int) -> None:
-        self.global_rank = rank_zero_only.rank = replica_index * self.world_size + self._replica.rank
+        """Set the global rank. Index 0 is that of the replica that writes checkpoints and logs."""
+        self.global_rank = replica_index * self.world_size + self._replica.rank
+        rank_zero_only.rank = self.global_rank
 
     @property
     def is_global_zero(self) -> bool:

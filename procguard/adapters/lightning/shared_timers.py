@@ -17,6 +17,8 @@ from procguard.adapters.torch import TrainingManager
 
 
 class Interval(NamedTuple):
+    """A timer that Lightning keeps in a callback or in the Trainer."""
+
     owner: Any
     attribute: str
     """Where ``owner`` keeps the time of the last event."""
@@ -24,7 +26,10 @@ class Interval(NamedTuple):
 
 
 class SharedTimers:
-    """Costs one small all-reduce per step if there are ``intervals``, and nothing otherwise."""
+    """Decides for all replicas when Lightning's timers are due.
+
+    Costs one small all-reduce per step if there are ``intervals``, and nothing otherwise.
+    """
 
     def __init__(self, intervals: Sequence[Interval] = ()) -> None:
         self._intervals = intervals
@@ -34,12 +39,16 @@ class SharedTimers:
     def hold(self) -> None:
         """Keep Lightning from acting on its own clock. Call before each batch."""
         for index, (owner, attribute, _) in enumerate(self._intervals):
-            if isfinite(last := getattr(owner, attribute) or inf):
+            last = getattr(owner, attribute) or inf
+            if isfinite(last):
                 self._last[index] = last
             setattr(owner, attribute, inf)
 
     def vote(self, manager: TrainingManager, device: torch.device) -> None:
-        """Call before the commit, so that a failed exchange discards the step."""
+        """Count for each timer the replicas on which it is due.
+
+        Call before the commit, so that a failed exchange discards the step.
+        """
         if self._intervals:
             pairs = zip(self._intervals, self._last, strict=True)
             due = [float(monotonic() - last >= interval.seconds) for interval, last in pairs]
@@ -54,6 +63,7 @@ class SharedTimers:
                     setattr(interval.owner, interval.attribute, -inf)
 
     def close(self) -> None:
+        """Hand the timers back to Lightning."""
         self.hold()
         for interval, last in zip(self._intervals, self._last, strict=True):
             setattr(interval.owner, interval.attribute, last)

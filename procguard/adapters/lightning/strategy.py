@@ -127,8 +127,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         """During a retry, replaces the batch that Lightning passes to ``training_step``."""
         self._is_retrying = False
         self._has_healed = False
-        self._collectives = OwnCollectives("all_gather")
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
+        self._collectives = OwnCollectives("all_gather")
         self._logged_replicas = 0
         self._timers = SharedTimers()
         self._is_first_fit = True
@@ -245,7 +245,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._trainer.should_stop |= self._trainer.global_step >= self._lr_schedule_steps
 
     def _restore_data_position(self) -> None:
-        saved, self._loaded_checkpoint = self._loaded_checkpoint, None
+        saved = self._loaded_checkpoint
+        self._loaded_checkpoint = None
         if saved is None and not self._loops.epochs_done:
             return
         # There is no saved data position in a second fit() call, or in a checkpoint written by another
@@ -377,6 +378,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._is_retrying = False
 
     def _run_closure_and_commit(self, closure: Callable[[], Any], optimizer: Any) -> Any:
+        """Compute the step's gradients and commit, or raise ``_StepNotCommitted`` to prevent the update."""
         loss = closure()
         self._retry_batch = None
         while self._has_global_batch and loss is not None and not self._has_all_batches:
@@ -388,7 +390,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
         if loss is None:
             self.model.reduce_gradients()
-        if is_repairing := loop_of(self.manager).models.await_repair():
+        is_repairing = loop_of(self.manager).models.await_repair()
+        if is_repairing:
             self._loops.run_gradient_hooks(optimizer)
         self._reject_replica_local_metrics()
         self._timers.vote(self.manager, self.root_device)
@@ -436,7 +439,8 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _retry_step(self, optimizer: Any) -> Any:
         """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""
         self._writer.flush()
-        self._retry_batch, batches_left = None, self._trainer.accumulate_grad_batches
+        self._retry_batch = None
+        batches_left = self._trainer.accumulate_grad_batches
         while True:
             batch = self._loops.fetch()
             batches_left = batches_left - 1
@@ -461,7 +465,10 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def _heal(self, state: dict[str, Any]) -> None:
         self._log_directories.load_state_dict(state[LOGGER_VERSIONS_KEY])
-        (self._loops.heal if self._has_started_training else self._loops.resume)(state)
+        if self._has_started_training:
+            self._loops.heal(state)
+        else:
+            self._loops.resume(state)
         self._writer.on_healed()
         self._has_healed = True
 

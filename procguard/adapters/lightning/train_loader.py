@@ -35,7 +35,7 @@ class TrainLoader:
         """The number of epochs that will be complete if the current step succeeds."""
         sampler = self.loader.sampler
         if self.loader.is_streaming:
-            return self.loader.epoch + sampler.step_ends_epoch
+            return self.loader.epoch + 1 if sampler.step_ends_epoch else self.loader.epoch
         return sampler.order.epochs_before(sampler.step_shares.stop)
 
     def __iter__(self) -> TrainLoader:

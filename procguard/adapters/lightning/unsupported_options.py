@@ -35,7 +35,10 @@ UNSUPPORTED_CALLBACKS = {
 
 
 def reject_unsupported_options(trainer: Any, *, has_fixed_epochs: bool = False) -> None:
-    """``has_fixed_epochs`` is whether each epoch has a known number of whole steps."""
+    """Raise ``UsageError`` for the first unsupported callback or option.
+
+    ``has_fixed_epochs`` is whether each epoch has a known number of whole steps.
+    """
     for callback in trainer.callbacks:
         for kind, reason in UNSUPPORTED_CALLBACKS.items():
             if isinstance(callback, kind):

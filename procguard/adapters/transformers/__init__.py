@@ -1,5 +1,7 @@
 """``ProcGuardTrainer``: a fault-tolerant, drop-in replacement for the Hugging Face ``Trainer``.
 
+This is the integration for jobs with replicas. Without replicas, ``adapters.auto`` protects a plain Trainer.
+
 ``trainer`` implements the training step, and ``epochs`` handles epoch boundaries. All use of private
 Transformers APIs is confined to ``internals``.
 """

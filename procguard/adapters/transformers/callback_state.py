@@ -1,4 +1,8 @@
-"""Saves and restores the state of Trainer callbacks, and warns about state that a restart would lose."""
+"""Saves and restores the state of Trainer callbacks, and warns about state that a restart would lose.
+
+The state includes TensorBoard's log directory, whose default name has a timestamp. All replicas thus log to
+one directory.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,8 @@ class CallbackState:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for index, callback in enumerate(self._saved):
-            if (name := f"{index} {type(callback).__name__}") in state["states"]:
+            name = f"{index} {type(callback).__name__}"
+            if name in state["states"]:
                 callback.load_state_dict(state["states"][name])
         for board, directory in zip(self._tensorboard_callbacks, state["runs"], strict=False):
             if board.tb_writer is not None and (board.logging_dir != directory or not self._has_trained):
@@ -80,7 +85,10 @@ class CallbackState:
 
 
 def is_out_of_patience(trainer: Any) -> bool:
-    """Other callbacks do not count: one that stops at a time limit expects the next run to continue."""
+    """Return whether an ``EarlyStoppingCallback`` has reached its limit.
+
+    Other callbacks do not count: one that stops at a time limit expects the next run to continue.
+    """
     return any(
         callback.early_stopping_patience_counter >= max(1, callback.early_stopping_patience)
         for callback in trainer.callback_handler.callbacks

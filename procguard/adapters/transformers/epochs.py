@@ -43,7 +43,8 @@ class Epochs(TrainerCallback):
         self._trainer = trainer
         self._before_epoch = before_epoch
         self._steps_per_epoch = steps_per_epoch
-        self.has_begun = self._has_ended = False
+        self.has_begun = False
+        self._has_ended = False
         self.needs_step_hooks = False
         """Whether the callbacks' ``on_step_begin`` must run again, because the replica healed mid-step."""
         self._skipped = 0
@@ -65,7 +66,8 @@ class Epochs(TrainerCallback):
         """Handle ``should_epoch_stop``, which would end Trainer's only epoch. Return whether one ended."""
         trainer = self._trainer
         control = trainer.control
-        is_requested, control.should_epoch_stop = control.should_epoch_stop, False
+        is_requested = control.should_epoch_stop
+        control.should_epoch_stop = False
         if not is_requested or self._has_ended or self.is_at_limit:
             return False
         self._skipped += -self.position % self._steps_per_epoch
@@ -131,7 +133,8 @@ class Epochs(TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         state.epoch = self.position / self._steps_per_epoch
         if self._trainer.manager.should_stop():
-            control.should_training_stop = control.should_save = True
+            control.should_training_stop = True
+            control.should_save = True
         control.should_training_stop |= self.is_at_limit
         # Trainer itself calls ``on_epoch_end`` for the last epoch.
         if self.position % self._steps_per_epoch or self.is_at_limit:

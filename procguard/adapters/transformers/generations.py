@@ -1,4 +1,9 @@
-"""Keeps the samples that TRL's trainers generate with their prompts, when lanes move between replicas."""
+"""Keeps the samples that TRL's trainers generate with their prompts, when lanes move between replicas.
+
+A trainer such as ``GRPOTrainer`` generates completions once, buffers them, and trains on them for several
+micro-batches. A *lane* is the data that one of the launched replicas has under torchrun, and a *share* is one
+micro-batch of a lane. When a replica fails, another trains on its lane too.
+"""
 
 from __future__ import annotations
 

@@ -50,8 +50,9 @@ class HeldModules:
                 tensors[key].detach().copy_(state[name][key])
 
     def train_begun(self) -> None:
-        """Call after the callbacks' ``on_train_begin``."""
-        early, self._early = self._early, None
+        """Load the state again after the callbacks' ``on_train_begin``, which may have created modules."""
+        early = self._early
+        self._early = None
         if early:
             self.load_state_dict(early)
 
@@ -73,7 +74,8 @@ class HeldModules:
         outside = {
             id(parameter) for group in groups for parameter in group["params"] if parameter.requires_grad
         }
-        if not (outside := outside - set(map(id, self._trainer.model.parameters()))):
+        outside -= set(map(id, self._trainer.model.parameters()))
+        if not outside:
             return None
         held = [(name, *item) for name, tensors in self._tensors().items() for item in tensors.items()]
         names = [f"{name}.{key}" for name, key, tensor in held if id(tensor) in outside]
@@ -99,10 +101,12 @@ class HeldModules:
         return found
 
     def _modules(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yield each held module with a name that is the same in every process."""
         owners = {"trainer": self._trainer}
         counts = Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:
-            counts[kind := type(callback).__name__] += 1
+            kind = type(callback).__name__
+            counts[kind] += 1
             owners[f"{kind} {counts[kind]}"] = callback
         for owner, value in owners.items():
             for attribute, held in sorted(getattr(value, "__dict__", {}).items()):
@@ -115,5 +119,8 @@ class HeldModules:
 
 
 def _digests(tensors: dict[str, torch.Tensor]) -> list[Any]:
-    """Read the values: an update through ``.data`` leaves no other trace."""
+    """Return a signature of each tensor's content.
+
+    Read the values: an update through ``.data`` leaves no other trace.
+    """
     return list(map(tensor_signature, tensors.values()))

@@ -1,4 +1,8 @@
-"""The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``."""
+"""The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``.
+
+``ProcGuardTrainer`` sets the attributes that ``BaseTrainer`` declares. ``_manager`` is None outside
+``train()``.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +131,8 @@ class BaseTrainer(Trainer):
 
     def store_flos(self) -> None:
         if self._manager is not None:
-            self.current_flos, self._totals.flops = self._totals.flops, 0.0
+            self.current_flos = self._totals.flops
+            self._totals.flops = 0.0
         super().store_flos()
 
     def _prepare_for_training(
@@ -156,7 +161,9 @@ class BaseTrainer(Trainer):
 
     def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> None:
         """End the epoch on request: first so that a checkpoint includes that, then for ``on_evaluate``."""
-        args = tr_loss, grad_norm if self._manager is None else self._late_commit.end_step(grad_norm), *args
+        if self._manager is not None:
+            grad_norm = self._late_commit.end_step(grad_norm)
+        args = tr_loss, grad_norm, *args
         self._end_epoch_if_requested()
         super()._maybe_log_save_evaluate(*args, **kwargs)
         if self._end_epoch_if_requested():
@@ -177,7 +184,7 @@ class BaseTrainer(Trainer):
             if is_being_written or self._writer.is_true_on_all_ranks(best.exists()):
                 self.state.best_model_checkpoint = str(best)
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
-        if self._writer.is_true_on_all_ranks(not self._totals.has_own_directory):
+        if self._writer.is_true_on_all_ranks(not self._totals.directories.differ):
             self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
             return
         # This replica will look for the best model in its own directory, where no other replica writes.
@@ -186,6 +193,7 @@ class BaseTrainer(Trainer):
             self._write(model, trial, checkpoint_path)
 
     def _write(self, model: Any, trial: Any, checkpoint_path: Path) -> None:
+        """Have Trainer write a checkpoint to a staging directory, and then move it into place."""
         best = self.state.best_model_checkpoint
         is_first_rank = self._replica.rank == 0
         with staged(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -15,23 +15,33 @@ Commit = Callable[[Callable[[], None]], Any]
 """Commits the step and returns its loss. After each retry, it calls its argument to repeat the hooks."""
 
 
+class _Pending(NamedTuple):
+    model: Any
+    commit: Commit
+    earlier_loss: torch.Tensor
+    """Trainer's running loss before this step, to which a retried step adds its own."""
+
+
 class LateCommit:
+    """Holds at most one postponed commit, which runs before the update or else at the end of the step."""
+
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._pending: tuple[Any, Commit, torch.Tensor] | None = None
+        self._pending: _Pending | None = None
         self._hook: Any = None
         self._retried_norm: Any = None
 
     def postpone(self, model: Any, commit: Commit) -> None:
         """Commit just before the optimizer's update."""
-        self._pending = model, commit, self._trainer.loss_since_log.clone()
+        self._pending = _Pending(model, commit, self._trainer.loss_since_log.clone())
         if self._hook is None:  # registered late, so that it follows the script's own hooks
             self._hook = self._trainer.optimizer.optimizer.register_step_pre_hook(lambda *_: self._run())
 
     def end_step(self, norm: Any) -> Any:
         """Commit if the script has skipped the update. Return the gradient norm to log."""
         self._run()
-        retried, self._retried_norm = self._retried_norm, None
+        retried = self._retried_norm
+        self._retried_norm = None
         return norm if retried is None else retried
 
     def close(self) -> None:
@@ -41,7 +51,8 @@ class LateCommit:
     def _run(self) -> None:
         if self._pending is None:
             return
-        (model, commit, earlier_loss), self._pending = self._pending, None
+        model, commit, earlier_loss = self._pending
+        self._pending = None
         attempt = self._trainer.manager.steps_begun()
         with torch.enable_grad():
             loss = commit(partial(self._run_hooks, model))

@@ -24,9 +24,8 @@ def fault_tolerant_class(cls: Any, options: Mapping[str, Any]) -> Any:
     if issubclass(cls, ProcGuardTrainer):
         return cls
     own = {name: value for name, value in options.items() if name in OWN_KEYWORDS}
-    own["manager"] = {name: value for name, value in options.items() if name not in own} | own.get(
-        "manager", {}
-    )
+    manager_options = {name: value for name, value in options.items() if name not in own}
+    own["manager"] = manager_options | own.get("manager", {})
 
     # The script's class may have a keyword that ProcGuardTrainer has too, such as ``checkpoint_dir``. Those
     # keywords pass ProcGuardTrainer inside ``script_keywords``.

@@ -1,6 +1,10 @@
 """The order in which ``Trainer`` draws samples, and the batches that it gives to each rank under torchrun.
 
 A job has an ``order_seed`` if it began in this order. A job without one continues in ``ElasticLoader``'s own.
+
+Three classes build on each other. ``TrainerDraws`` runs a sampler for any epoch. ``TrainerOrder`` gives
+``ElasticSampler`` random access to the result. ``TorchrunOrder`` also cuts it into the steps of a torchrun
+job. A *share* is one micro-batch for each rank of a replica.
 """
 
 from __future__ import annotations
@@ -45,17 +49,21 @@ class TrainerDraws:
         self._is_stateless: bool | None = None if self._generators else True
 
     def draw(self, epoch: int, seed: int) -> list[Any]:
+        """Return the sampler's items in an epoch. If its generators carry state, replay earlier ones."""
         self._seed = seed
         if self._is_stateless is None:  # a sampler that seeds its generator needs no earlier epochs
             self._is_stateless = self._pass(0, self._initial) == self._pass(0, self._states())
         if self._is_stateless:
             return self._pass(epoch, self._initial)
-        first, states = self._next if self._next[0] <= epoch else (0, self._initial)
+        first, states = self._next
+        if first > epoch:
+            first = 0
+            states = self._initial
         key = f"{seed}-{len(self.source)}-{zlib.crc32(torch.cat(self._initial).numpy()):08x}"
         if self.starts is not None and (found := self.starts.find(key, first, epoch)):
+            first, joined_states = found
             # ``set_state`` crashes on a view with an offset.
-            first = found[0]
-            states = [state.clone() for state in found[1].split([*map(len, states)])]
+            states = [state.clone() for state in joined_states.split([*map(len, states)])]
         for number in range(first, epoch + 1):
             if self.starts is not None:
                 self.starts.add(key, number, torch.cat(states))
@@ -68,6 +76,7 @@ class TrainerDraws:
         return [generator.get_state() for generator in self._generators]
 
     def _pass(self, epoch: int, states: list[torch.Tensor]) -> list[Any]:
+        """Iterate over the sampler once, starting from these states of its generators."""
         for generator, state in zip(self._generators, states, strict=True):
             generator.set_state(state)
         for layer in sampler_chain(self.source):
@@ -188,6 +197,7 @@ class TorchrunOrder(TrainerOrder):
             return super().samples(order, place) if self._shuffles is None else order.samples(place)
         epoch, index = divmod(order.batch_index(place), self.size // self.batch_size)
         if self._fills_batches and index >= self._batches - 1:
+            # Like Accelerate, fill the epoch's last batches with its first samples.
             indices = self.drawn_epoch(epoch).indices
             own = self._batch(epoch, index) if index < self._batches else []
             first = 0 if own else index * self.batch_size - len(indices)

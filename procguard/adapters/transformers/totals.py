@@ -1,14 +1,18 @@
-"""Job-wide token, FLOP and loss totals for ``ProcGuardTrainer``."""
+"""Job-wide token, FLOP and loss totals for ``ProcGuardTrainer``.
+
+Trainer counts only what its own process has trained on. Here, each step's counts are summed over the
+replicas, and added once the step commits. The same sum carries the numbers of ``OutputDirectories``, which
+spares a collective.
+"""
 
 from __future__ import annotations
 
-import os
-import zlib
 from typing import Any
 
 import torch
 
 from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.transformers.output_directories import OutputDirectories
 
 
 class JobTotals:
@@ -17,21 +21,20 @@ class JobTotals:
     Attributes:
         flops: The FLOP count, summed across replicas but not across the ranks within a replica. Trainer
             computes the sum across ranks itself.
-        has_own_directory: Whether a replica has had another ``output_dir``, such as one with a timestamp.
+        directories: The comparison of the replicas' ``output_dir``.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._step_counts: Any = None
         self.flops = 0.0
-        self.has_own_directory = False
-        self._directory_hash = zlib.crc32(os.fsencode(trainer.args.output_dir)) % (1 << 16)
+        self.directories = OutputDirectories(trainer.args.output_dir)
         self._missed_loss_totals = 0.0, 0
         """``(loss sum, step count)`` for the steps that the job ran without this process."""
 
     def state_dict(self) -> dict[str, Any]:
-        (loss, steps) = self._trainer.own_losses()
-        (missed_loss, missed_steps) = self._missed_loss_totals
+        loss, steps = self._trainer.own_losses()
+        missed_loss, missed_steps = self._missed_loss_totals
         return {"operations": self.flops, "loss": loss + missed_loss, "steps": steps + missed_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -50,7 +53,7 @@ class JobTotals:
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         flops = sum(float(trainer.floating_point_ops(batch)) for batch in batches)
-        own = [tokens, flops, self._directory_hash, 1.0] if contributes else [0.0] * 4
+        own = [tokens, flops, self.directories.own_hash, 1.0] if contributes else [0.0] * 4
         manager = trainer.manager
         self._step_counts = loop_of(manager).sum_at_commit(own)
         if self._step_counts is None:
@@ -58,8 +61,9 @@ class JobTotals:
             manager.allreduce(self._step_counts, "sum")
 
     def commit_step(self) -> None:
+        """Add the sums of the step that has just committed."""
         assert self._step_counts is not None
         tokens, flops, hashes, replicas = self._step_counts.tolist()
-        self.has_own_directory |= round(hashes) != round(replicas) * self._directory_hash
+        self.directories.compare(hashes, replicas)
         self._trainer.state.num_input_tokens_seen += int(tokens)
         self.flops += flops

@@ -47,9 +47,10 @@ from procguard.adapters.transformers.libraries import (
     without_completion_logs,
 )
 from procguard.adapters.transformers.loss_scale import scaled_loss
+from procguard.adapters.transformers.model_files import replacing_files
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
-from procguard.adapters.transformers.weights import Weights, replacing_files
+from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.client.writer_election import WriterElection
 from procguard.errors import UsageError
@@ -102,7 +103,8 @@ class ProcGuardTrainer(BaseTrainer):
         UsageError: From ``train``, if the configuration is not supported.
     """
 
-    _has_peers = _was_stopped = False
+    _has_peers = False
+    _was_stopped = False
     _matches_torchrun = False
     """Whether to train on the batches of a ``torchrun`` job with the launched number of ranks.
 
@@ -160,17 +162,21 @@ class ProcGuardTrainer(BaseTrainer):
                 f"the replica has {replica.ranks} ranks, but TrainingArguments found {self.args.world_size}; "
                 "launch it with torchrun, and set use_cpu=True to train on CPUs"
             )
-        self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
+        self._remaining_batches = []
+        self._totals = JobTotals(self)
+        self._callbacks = CallbackState(self)
         self._held = HeldModules(self)
         self._generations = None
         self._step_losses = []
-        self._has_stopped_early, self._late_commit = False, LateCommit(self)
-        self._manager = manager = replica.join(
+        self._has_stopped_early = False
+        self._late_commit = LateCommit(self)
+        manager = replica.join(
             self.args.device,
             self._heal,
             self._healing_state,
             [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES, GENERATIONS],
         )
+        self._manager = manager
         self._collectives = OwnCollectives("gather", "gather_for_metrics", "reduce")
         self._has_peers = manager.has_peers
         self._writer = CheckpointWriter(
@@ -192,7 +198,8 @@ class ProcGuardTrainer(BaseTrainer):
             self._late_commit.close()
             self._was_stopped = manager.should_stop() and self.state.global_step < self.state.max_steps
             manager.shutdown()
-            self._manager = self._reducer = None
+            self._manager = None
+            self._reducer = None
             del self._writer
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
@@ -210,9 +217,8 @@ class ProcGuardTrainer(BaseTrainer):
         """Make Trainer run all steps as one long epoch. ``Epochs`` emits the real epoch events."""
         self.accelerator.__dict__.pop("prepare_data_loader", None)
         self._replica.detect_parallelism(self.model)
-        self._data = data = TrainingData(
-            self, self._replica, dataloader, self._expected_replicas, self._matches_torchrun
-        )
+        data = TrainingData(self, self._replica, dataloader, self._expected_replicas, self._matches_torchrun)
+        self._data = data
         self._loader = data.loader
         max_steps = data.max_steps()
         if data.torchrun is not None and generates_samples(self):
@@ -234,7 +240,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     @property
     def _replicas_with_samples(self) -> int:
-        """Counts the missing replicas, and those that the script has not declared."""
+        """How many replicas share a fixed global batch, including missing and undeclared ones."""
         fixed = self._loader.sampler.global_batch
         assert fixed is not None
         return min(fixed.shares, max(self._expected_replicas, self.manager.num_participants()))
@@ -296,6 +302,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     @property
     def _other_state(self) -> StateFns:
+        """The functions that checkpoint all state other than the model and the optimizer."""
         return StateFns(self._resume, partial(self._healing_state, (*MODEL_AND_OPTIMIZER_KEYS, GENERATIONS)))
 
     def on_epoch_resumed(self) -> None:
@@ -335,7 +342,8 @@ class ProcGuardTrainer(BaseTrainer):
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         elif count is not None and self._data.torchrun is not None:
             self._lane_counts = self._count_by_lane(self._data.torchrun.layout.lanes, device)
-        self._calls_left = calls = self.args.gradient_accumulation_steps
+        calls = self.args.gradient_accumulation_steps
+        self._calls_left = calls
         idle = self._remaining_batches[:1] * (calls - len(self._remaining_batches))
         return idle + self._remaining_batches[:calls], count
 
@@ -388,6 +396,7 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
+        """Train on the step's remaining batches, and return the loss to report to Trainer."""
         self._is_nested = True
         try:
             while left := len(self._remaining_batches):
@@ -402,6 +411,7 @@ class ProcGuardTrainer(BaseTrainer):
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
+        """Run Trainer's own ``training_step`` on one batch. Only the step's last batch averages gradients."""
         if not self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
         skips = self._generations is not None and self.manager.is_rehearsing()  # rewards may be expensive
@@ -457,15 +467,12 @@ class ProcGuardTrainer(BaseTrainer):
         }
         if self._generations is not None and GENERATIONS not in exclude:
             parts[GENERATIONS] = self._generations.serialized()
-        return (
-            parts
-            | {
-                PROGRESS: dump_progress(self),
-                TOTALS: self._totals.state_dict(),
-                EPOCHS: self._epochs.state(),
-            }
-            | ({MODULES: held} if (held := self._held.state_dict()) else {})
-        )
+        parts[PROGRESS] = dump_progress(self)
+        parts[TOTALS] = self._totals.state_dict()
+        parts[EPOCHS] = self._epochs.state()
+        if held := self._held.state_dict():
+            parts[MODULES] = held
+        return parts
 
     def _resume(self, state: dict[str, Any]) -> None:
         """Load a ProcGuard checkpoint, but keep the current values of ``FIELDS_FROM_TRAINING_ARGS``."""
@@ -514,7 +521,10 @@ class ProcGuardTrainer(BaseTrainer):
         return self._is_checkpoint_writer and self.args.process_index == 0
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        """Return once the files exist. Replicas cannot wait for each other, so each writes the same ones."""
+        """Save the model, and return once its files exist.
+
+        Replicas cannot wait for each other, so each writes the same files.
+        """
         if _internal_call or not self._has_peers:
             super().save_model(output_dir, _internal_call)
             return

@@ -1,4 +1,9 @@
-"""Turns the training ``DataLoader`` of a ``Trainer`` into an ``ElasticLoader``."""
+"""Turns the training ``DataLoader`` of a ``Trainer`` into an ``ElasticLoader``.
+
+It chooses the sample order (see ``sample_order``) and the global batch size, and converts between Trainer's
+steps and epochs and the Manager's data position. That position counts *shares*: the samples of one replica in
+one step, or in one micro-batch if the global batch is fixed.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +58,15 @@ class TrainingData:
         self.torchrun: TorchrunOrder | None = None
         self.single_replica_error: str | None = None
         seed = self._args.seed if self._args.data_seed is None else self._args.data_seed
-        seed = seed if (own := replica.options.data.get("seed")) is None else own
-        parts = self._args.gradient_accumulation_steps
+        option_seed = replica.options.data.get("seed")
+        if option_seed is not None:
+            seed = option_seed
+        accumulation = self._args.gradient_accumulation_steps
         ranks = replica.parallelism.data_ranks
-        size = replica.options.global_batch_size
+        global_size = replica.options.global_batch_size
         keeps_lanes = not self._args.average_tokens_across_devices
-        layout = Layout(replicas, ranks, parts, trainer.accelerator.even_batches, keeps_lanes)
-        is_fixed = matches_torchrun and size is None
+        layout = Layout(replicas, ranks, accumulation, trainer.accelerator.even_batches, keeps_lanes)
+        is_fixed = matches_torchrun and global_size is None
         if is_fixed and trainer.accelerator.split_batches:
             raise UsageError(
                 "split_batches=True is not supported; remove it from accelerator_config, and divide "
@@ -72,31 +79,35 @@ class TrainingData:
         if not isinstance(original, DataLoader) or original.batch_sampler is None:
             pass  # ElasticLoader rejects it
         elif isinstance(original.dataset, IterableDataset):
-            size = (original.batch_size or 1) * parts * layout.world_size if is_fixed else size
+            global_size = (
+                (original.batch_size or 1) * accumulation * layout.world_size if is_fixed else global_size
+            )
             if generates_samples(trainer):
                 self.single_replica_error = (
                     f"{type(trainer).__name__} repeats the prompts of a stream, which cannot be divided "
                     "among replicas; use a dataset that has a length, without streaming"
                 )
         else:
-            order = self._order(trainer, loader, seed, layout, size, is_fixed=is_fixed)
+            order = self._order(trainer, loader, seed, layout, global_size, is_fixed=is_fixed)
         if replicas > 1 and self.single_replica_error is not None:
             raise UsageError(self.single_replica_error)
         if order is not None:
             loader = with_sampling(loader, batch_sampler=order)
-            size = size if self.torchrun is None else self.torchrun.global_batch_size
-        self.loader = replica.loader(self._manager, loader, seed, parts if size is None else 1, size)
+            global_size = global_size if self.torchrun is None else self.torchrun.global_batch_size
+        self.loader = replica.loader(
+            self._manager, loader, seed, accumulation if global_size is None else 1, global_size
+        )
         self.loader.original = original
         sampler = self.loader.sampler
         if order is not None:
             order.draws.starts = EpochStarts(sampler)
         if isinstance(sampler, ElasticSampler) and sampler.order.shuffle:
-            if own is None and self._args.data_seed is None and self._manager.syncs_at_start:
+            if option_seed is None and self._args.data_seed is None and self._manager.syncs_at_start:
                 seed = torch.initial_seed() % SEED_MODULUS  # as in Accelerate; usually it is ``args.seed``
                 seed = all_gather_values(seed)[0] if replica.ranks > 1 else seed
             sampler.follow(seed, partial(DistributedOrder, sampler.order.dataset_size))
-        self.global_batch_size: int | None = size
-        self.step_size: int = size or sampler.order.share_size * replicas
+        self.global_batch_size: int | None = global_size
+        self.step_size: int = global_size or sampler.order.share_size * replicas
 
     def _order(
         self, trainer: Any, loader: Any, seed: int, layout: Layout, size: int | None, *, is_fixed: bool
@@ -120,7 +131,8 @@ class TrainingData:
             is_fixed = True
         order: TrainerOrder
         if is_fixed:
-            order = self.torchrun = TorchrunOrder(batches, loader.dataset, seed, layout, self._order_seed)
+            self.torchrun = TorchrunOrder(batches, loader.dataset, seed, layout, self._order_seed)
+            order = self.torchrun
             if not self.torchrun.steps_per_epoch:
                 raise UsageError(
                     f"the dataset does not fill one batch on each of {layout.world_size} ranks; reduce "
@@ -171,7 +183,10 @@ class TrainingData:
         return progress if seed is None else progress | {"order_seed": seed}
 
     def skip_to_epoch(self, epoch: int) -> None:
-        """Does nothing for a stream, or for repeated batches, whose position must follow the step number."""
+        """Advance the data position to the start of an epoch.
+
+        Does nothing for a stream, or for repeated batches, whose position must follow the step number.
+        """
         if self.loader.is_streaming or (self.torchrun is not None and self.torchrun.layout.repeats > 1):
             return
         sampler = self.loader.sampler

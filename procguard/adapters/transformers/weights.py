@@ -6,19 +6,12 @@ replicas. In addition, ``load_state_dict`` rejects the extra entries that bitsan
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import chain
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from procguard.errors import UsageError
 
 BITSANDBYTES_PARAM_ATTRIBUTES = ("quant_state", "SCB")
-
-_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 
 
 class Weights:
@@ -52,19 +45,3 @@ class Weights:
             if not parameter.requires_grad
             and any(hasattr(parameter, attribute) for attribute in BITSANDBYTES_PARAM_ATTRIBUTES)
         }
-
-
-@contextmanager
-def replacing_files(target: Path) -> Iterator[Path]:
-    """Yield a private directory, whose files then replace those in ``target``, each atomically."""
-    target.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(prefix=".procguard-", dir=target) as name:
-        yield (private := Path(name))
-        written = [path.relative_to(private) for path in private.rglob("*") if not path.is_dir()]
-        for file in written:
-            (target / file).parent.mkdir(parents=True, exist_ok=True)
-            (private / file).replace(target / file)
-    if any(_WEIGHTS.fullmatch(file.name) for file in written):  # an earlier model may have had other shards
-        for old in target.iterdir():
-            if _WEIGHTS.fullmatch(old.name) and Path(old.name) not in written:
-                old.unlink(missing_ok=True)
