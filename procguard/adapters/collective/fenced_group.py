@@ -218,6 +218,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         self._close()
 
     def _switch_quorum(self, config: QuorumConfig, timeout_s: float) -> Q:
+        """Replace the current quorum with a new one, which has already ended if it was aborted early."""
         self._check_not_forked()
         quorum_id = config.quorum_id
         with self._lock:
@@ -334,8 +335,7 @@ class BufferPool(Generic[M]):
         """Return an array to the pool. It must no longer be read or written."""
         with self._lock:
             self._free.setdefault((kind, size), []).append(memory)
-            for key in [
-                key for key, at in self._last_taken_at.items() if self._take_count - at > IDLE_COUNT_MAX
-            ]:
+            idle = [key for key, at in self._last_taken_at.items() if self._take_count - at > IDLE_COUNT_MAX]
+            for key in idle:
                 del self._last_taken_at[key]
                 self._free.pop(key, None)

@@ -72,7 +72,7 @@ class IoThread:
         self._wakeup.wake()
 
     def interrupt(self) -> None:
-        """Also wake whichever thread waits in a collective, so that it notices the end of its quorum."""
+        """Wake the I/O thread and any thread in a collective, so that they notice the end of a quorum."""
         self._ring_wakeup.wake()
         self.wake()
 
@@ -126,6 +126,7 @@ class IoThread:
             self._ring_wakeup.close()
 
     def _run_once(self, quorum: RingQuorum | None) -> None:
+        """Run the quorum's next collective, or else advance its connection setup."""
         if quorum is None:
             return self._rendezvous.poll()
         if quorum is not self._quorum:

@@ -94,6 +94,8 @@ def greet(sock: socket.socket, kind: Kind, config: QuorumConfig) -> None:
 
 
 class GreetingReader:
+    """Collects one greeting from a nonblocking socket, across several reads."""
+
     def __init__(self) -> None:
         self._received = bytearray()
         self._size = _GREETING.size

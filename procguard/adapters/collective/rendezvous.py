@@ -162,6 +162,8 @@ class _Connection:
 
 
 class _Acceptor:
+    """Accepts connections, and picks out that of the predecessor by its greeting."""
+
     def __init__(self, listener: socket.socket, selector: selectors.BaseSelector) -> None:
         self._listener = listener
         self._selector = selector
@@ -316,7 +318,8 @@ class Rendezvous:
         links = Links(predecessor, successor.sock)
         for sock in links:
             _unregister(self._selector, sock)
-        self._outgoing = self._acceptor.predecessor = None
+        self._outgoing = None
+        self._acceptor.predecessor = None
         self._acceptor.refuse()
         return links
 

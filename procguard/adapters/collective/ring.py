@@ -155,18 +155,21 @@ class Ring:
         self._frame = b""
         self._received = memoryview(bytearray(_FRAME.size))
         self._scratch = np.empty(0, np.uint8)
-        self._sequence = self._step = self._steps = self._last_part = 0
+        self._sequence = 0
+        self._step = 0
+        self._steps = 0
+        self._last_part = 0
         self._deadline = math.inf
         self._is_last_step = False
 
     def allreduce(self, payload: Collective, sequence: int, timeout_s: float) -> None:
         """Reduce ``payload`` in place. After a ``CollectiveError``, the ring is unusable."""
-        self._sequence, self._steps = sequence, 2 * (self._config.world_size - 1)
+        self._sequence = sequence
+        self._steps = 2 * (self._config.world_size - 1)
         self._deadline = time.monotonic() + timeout_s
         if payload.step is not None:
-            sequence = (
-                payload.step + 1
-            ) % _SEQUENCE_MODULUS * _SEQUENCE_MODULUS + sequence % _SEQUENCE_MODULUS
+            step_tag = (payload.step + 1) % _SEQUENCE_MODULUS
+            sequence = step_tag * _SEQUENCE_MODULUS + sequence % _SEQUENCE_MODULUS
         if isinstance(payload, Announcement):
             self._step = 0
             self._is_last_step = True
@@ -192,6 +195,7 @@ class Ring:
     def _gather_and_reduce(
         self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]
     ) -> None:
+        """Pass each rank's whole array around the ring, and reduce them all locally."""
         rank = self._config.rank
         ranks = self._config.world_size
         rows = list(self._scratch_like(flat, (ranks - 1) * flat.size).reshape(ranks - 1, flat.size))
@@ -200,10 +204,13 @@ class Ring:
         dtype = DTYPES.index(flat.dtype)
         self._steps = ranks - 1
         for step in range(ranks - 1):
-            self._step, self._is_last_step = step, step == ranks - 2 and part == self._last_part
+            self._step = step
+            self._is_last_step = step == ranks - 2 and part == self._last_part
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             self._exchange(rows[(rank - step) % ranks], rows[(rank - step - 1) % ranks])
-        for row in rows[1:] if flat.size else ():  # in rank order, so that all ranks round identically
+        if not flat.size:
+            return
+        for row in rows[1:]:  # in rank order, so that all ranks round identically
             _UFUNCS[payload.op](rows[0], row, out=flat if row is rows[-1] else rows[0])
 
     def _scratch_like(self, flat: NDArray[Any], size: int) -> NDArray[Any]:
@@ -212,6 +219,7 @@ class Ring:
         return self._scratch[: size * flat.itemsize].view(flat.dtype)
 
     def _reduce(self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]) -> None:
+        """Reduce one array with a reduce-scatter and an all-gather."""
         rank = self._config.rank
         ranks = self._config.world_size
         bounds = [flat.size * index // ranks for index in range(ranks + 1)]
@@ -351,6 +359,7 @@ def _divided(arrays: Sequence[NDArray[Any]], segments: int) -> list[NDArray[Any]
 
 
 def _consume(views: list[memoryview], count: int) -> None:
+    """Remove the first ``count`` bytes from ``views``."""
     while views and count >= len(views[0]):
         count -= len(views.pop(0))
     if count:

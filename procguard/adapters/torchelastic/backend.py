@@ -71,6 +71,8 @@ def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
 
 
 class LighthouseBackend(RendezvousHandler):
+    """Adapts ProcGuard's rendezvous to torch's ``RendezvousHandler``."""
+
     def __init__(self, rendezvous: LighthouseRendezvous) -> None:
         self._rendezvous = rendezvous
         self._round: Round | None = None
@@ -125,7 +127,7 @@ class LighthouseBackend(RendezvousHandler):
         reason = self._rendezvous.cancel_reason()
         if reason:
             _log.warning("Round %d was canceled: %s", self._round.number if self._round else 0, reason)
-        return int(bool(reason))
+        return 1 if reason else 0
 
     def is_closed(self) -> bool:
         return self._rendezvous.has_run_ended

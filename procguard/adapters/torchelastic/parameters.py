@@ -87,12 +87,13 @@ def parse_parameters(
             f"{ENDPOINT} HOST:29510"
         )
     node_rank = values["node_rank"]
+    keep_alive_s = (values["keep_alive_interval"] or 0.0) * (values["keep_alive_max_attempt"] or 0)
     return Parameters(
-        lighthouse,
-        lighthouse_source,
-        RunLimits(min_nodes, max_nodes, values["last_call_timeout"] or 0.0, None),
-        None if node_rank is None else int(node_rank),
-        values["join_timeout"] or 0.0,
-        values["connect_timeout"] or 0.0,
-        min((values["keep_alive_interval"] or 0.0) * (values["keep_alive_max_attempt"] or 0), SECONDS_MAX),
+        lighthouse=lighthouse,
+        lighthouse_source=lighthouse_source,
+        limits=RunLimits(min_nodes, max_nodes, values["last_call_timeout"] or 0.0, None),
+        node_rank=None if node_rank is None else int(node_rank),
+        join_timeout_s=values["join_timeout"] or 0.0,
+        connect_timeout_s=values["connect_timeout"] or 0.0,
+        keep_alive_s=min(keep_alive_s, SECONDS_MAX),
     )

@@ -37,6 +37,8 @@ TIMEOUT = timedelta(seconds=300)
 
 
 class RoundStore(Store):
+    """One round's store, with only the operations that torchrun's agent uses."""
+
     def __init__(self, rendezvous: LighthouseRendezvous, world_size: int) -> None:
         super().__init__()
         self._rendezvous = rendezvous
@@ -68,7 +70,8 @@ class RoundStore(Store):
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         try:
-            return list(self._request(StoreOperation.GET, keys)[0])
+            values, _ = self._request(StoreOperation.GET, keys)
+            return list(values)
         except RoundCanceledError as error:
             _log.info("The round was canceled before its workers started: %s", error)
             return [self._placeholder(key, error) for key in keys]
@@ -80,7 +83,8 @@ class RoundStore(Store):
             # release the exit barrier without waiting for the lighthouse.
             return 0
         try:
-            return self._request(StoreOperation.ADD, [key], amount=amount)[1]
+            _, total = self._request(StoreOperation.ADD, [key], amount=amount)
+            return total
         except RoundCanceledError as error:
             raise DistStoreError(str(error)) from None
 

@@ -27,23 +27,23 @@ def main(argv: list[str]) -> None:
         print(USAGE)
         return
     as_module = argv[:1] == ["-m"]
-    target = argv[as_module : as_module + 1]
-    arguments = argv[as_module + 1 :]
-    if not target:
+    command = argv[1:] if as_module else argv
+    if not command:
         sys.exit(USAGE)
-    if not as_module and not os.path.exists(target[0]):
-        sys.exit(f"Error: {target[0]} does not exist; {USAGE}")
+    target, *arguments = command
+    if not as_module and not os.path.exists(target):
+        sys.exit(f"Error: {target} does not exist; {USAGE}")
     try:
         install()
     except ProcGuardError as error:
         sys.exit(f"Error: {error}")
     ctrl_c.restore_default()
-    sys.argv = [target[0], *arguments]
+    sys.argv = [target, *arguments]
     if as_module:
-        runpy.run_module(target[0], run_name="__main__", alter_sys=True)
+        runpy.run_module(target, run_name="__main__", alter_sys=True)
     else:
-        sys.path[0] = os.path.dirname(os.path.abspath(target[0]))
-        runpy.run_path(target[0], run_name="__main__")
+        sys.path[0] = os.path.dirname(os.path.abspath(target))
+        runpy.run_path(target, run_name="__main__")
 
 
 if __name__ == "__main__":

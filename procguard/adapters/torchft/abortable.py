@@ -222,7 +222,8 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
         self._outputs = outputs
         self._inner = inner
         self._future = ManagedFuture(future, [])
-        ended = self._completed = threading.Event()
+        ended = threading.Event()
+        self._completed = ended
         future.add_done_callback(lambda _: ended.set())  # runs after the torch future's callbacks
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -259,6 +260,7 @@ def create_store_client(original: Callable[..., Any], *arguments: Any, **kwargs:
 
 
 def _innermost(pg: Any) -> Any:
+    """Return the group inside any of torchft's wrappers."""
     for _ in range(WRAPPER_DEPTH_MAX):
         inner = getattr(pg, "_pg", None)
         if not hasattr(inner, "set_rank_info"):
@@ -292,13 +294,17 @@ def _kill_subprocess(group: Any, error: Exception) -> None:
         ):
             end.shutdown(socket.SHUT_RDWR)
     with group._futures_lock:
-        futures, group._futures = group._futures, {}
+        futures = group._futures
+        group._futures = {}
     for waiting in futures.values():
         waiting.future.set_exception(error)
 
 
 def _are_cpu_tensors(tensors: Any) -> bool:
-    """Only CPU collectives are wrapped: copying back GPU results would require stream synchronization."""
+    """Return whether a nested value holds only CPU tensors.
+
+    Only CPU collectives are wrapped: copying back GPU results would require stream synchronization.
+    """
     return all(isinstance(leaf, torch.Tensor) and leaf.device.type == "cpu" for leaf in tree_leaves(tensors))
 
 
@@ -317,7 +323,8 @@ def _complete_task(
     is_claimed = False
     try:
         result = wait()
-        if is_claimed := quorum.claim(task):
+        is_claimed = quorum.claim(task)
+        if is_claimed:
             task.future.set_result(deliver(result))
     except BaseException as error:  # noqa: BLE001 - propagated through the future
         if is_claimed or quorum.claim(task):

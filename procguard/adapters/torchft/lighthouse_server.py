@@ -140,7 +140,8 @@ def _options(
         timeout_ms = HEARTBEAT_TIMEOUT_MS
         client_ms = CLIENT_TIMEOUT_MS
     else:
-        timeout_ms = client_ms = _check_positive_int("heartbeat_timeout_ms", heartbeat_timeout_ms)
+        timeout_ms = _check_positive_int("heartbeat_timeout_ms", heartbeat_timeout_ms)
+        client_ms = timeout_ms
     settings = Settings(
         heartbeat_interval_s=min(HEARTBEAT_INTERVAL_MS, timeout_ms / HEARTBEATS_PER_TIMEOUT_MIN) / 1000,
         heartbeat_timeout_s=timeout_ms / 1000,

@@ -27,11 +27,12 @@ def compute_quorum_result(quorum: Quorum, replica_id: str, group_rank: int, init
     """
     members = quorum.participants
     newest = max(weights_version(member) for member in members)
+    max_step, _ = newest
     up_to_date = [rank for rank, member in enumerate(members) if weights_version(member) == newest]
     primary = up_to_date[group_rank % len(up_to_date)]
-    sources = [primary] if init_sync and newest[0] == 0 else up_to_date
+    sources = [primary] if init_sync and max_step == 0 else up_to_date
     behind = [rank for rank in range(len(members)) if rank not in sources]
-    source_of = {rank: sources[(nth + group_rank) % len(sources)] for nth, rank in enumerate(behind)}
+    source_of = {rank: sources[(index + group_rank) % len(sources)] for index, rank in enumerate(behind)}
     own_rank = next(rank for rank, member in enumerate(members) if member.replica_id == replica_id)
     source = source_of.get(own_rank)
     return QuorumResult(
@@ -44,7 +45,7 @@ def compute_quorum_result(quorum: Quorum, replica_id: str, group_rank: int, init
             rank for rank, source_rank in source_of.items() if source_rank == own_rank
         ],
         store_address=get_store_address(members[primary]),
-        max_step=newest[0],
+        max_step=max_step,
         max_replica_rank=up_to_date.index(own_rank) if own_rank in up_to_date else None,
         max_world_size=len(up_to_date),
         heal=source is not None,

@@ -134,9 +134,8 @@ class RankMember:
             if current_round.quorum is not None:
                 self._rounds.for_quorum()
                 self._rounds.mark_quorum_formed()
-            quorum = current_round.quorum = current_round.quorum or self._request_with_retry(
-                current_round, request
-            )
+            quorum = current_round.quorum or self._request_with_retry(current_round, request)
+            current_round.quorum = quorum
             machine.begin(current_round, self._clock())
             membership.update_status(step=request.step, phase=Phase.COMPUTE)
             if last is not None and is_same_standing_quorum(quorum, last.quorum):
@@ -220,7 +219,8 @@ class RankMember:
 
     def leave(self) -> None:
         """Leave gracefully. Idempotent."""
-        membership, self._membership = self._membership, None
+        membership = self._membership
+        self._membership = None
         self._entered = None
         if membership is not None:
             membership.leave(self._origin.step, leave_reason(None, StopScope.NONE))
@@ -244,7 +244,8 @@ class RoundCounter:
 
     def __init__(self) -> None:
         self._number = 0
-        self._formed = self._decided = True
+        self._formed = True
+        self._decided = True
 
     def for_quorum(self) -> int:
         if self._formed or self._decided:
@@ -264,7 +265,8 @@ class RoundCounter:
 
     def _next(self) -> None:
         self._number += 1
-        self._formed = self._decided = False
+        self._formed = False
+        self._decided = False
 
 
 class StateOrigin:
@@ -283,8 +285,10 @@ class StateOrigin:
 
     def committed_in(self, step: int) -> int:
         """Return the ID of the quorum that committed ``step``, or 0 if unknown."""
-        if step != self.step and self._peer_version is not None and self._peer_version[0] == step:
-            self._finish_heal()
+        if step != self.step and self._peer_version is not None:
+            peer_step, _ = self._peer_version
+            if peer_step == step:
+                self._finish_heal()
         if step != self.step:
             self.step = step
             self._committed_in = 0
@@ -300,11 +304,13 @@ class StateOrigin:
         if commits and self._peer_version is not None:
             self._finish_heal()
         if committed:
-            self.step, self._committed_in = step + 1, self._quorum_id
+            self.step = step + 1
+            self._committed_in = self._quorum_id
 
     def _finish_heal(self) -> None:
         assert self._peer_version is not None
-        (self.step, self._committed_in), self._peer_version = self._peer_version, None
+        self.step, self._committed_in = self._peer_version
+        self._peer_version = None
 
 
 _members: dict[tuple[str, int], RankMember] = {}
@@ -316,7 +322,8 @@ def join_rank(group: GroupDescription, group_rank: int, timeout_s: float) -> Ran
     with _members_lock:
         member = _members.get((group.run, group_rank))
         if member is None:
-            member = _members[group.run, group_rank] = RankMember(group, group_rank, timeout_s)
+            member = RankMember(group, group_rank, timeout_s)
+            _members[group.run, group_rank] = member
         return member
 
 

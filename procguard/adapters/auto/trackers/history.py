@@ -1,4 +1,8 @@
-"""``History``: recognizes the entries that a restarted script logs for a second time."""
+"""``History``: recognizes the entries that a restarted script logs for a second time.
+
+A resumed job repeats the steps after its snapshot, whose metrics an experiment tracker may already have.
+``Runs`` keeps one history per tracker run, and drops each entry that matches an earlier one.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,9 @@ class History:
     """
 
     def __init__(self, earlier: Iterable[Hashable] = ()) -> None:
-        self.position = self.length = self._first_repeatable = 0
+        self.position = 0
+        self.length = 0
+        self._first_repeatable = 0
         self._lock = threading.RLock()
         self._unmatched: dict[Hashable, list[int]] = {}
         for identity in earlier:
@@ -31,7 +37,8 @@ class History:
     def move_to(self, position: int) -> None:
         """Declare that the script does not log the first ``position`` entries again."""
         with self._lock:
-            self.position = self._first_repeatable = min(position, self.length)
+            self.position = min(position, self.length)
+            self._first_repeatable = self.position
 
     def save(self) -> int:
         """Return the position. Once the script has passed the earlier entries, it repeats none of them."""
@@ -44,12 +51,14 @@ class History:
         """Return whether an earlier process has logged this entry, and use up that match."""
         with self._lock:
             indices = self._unmatched.get(identity, [])
-            if (found := bisect_left(indices, self._first_repeatable)) == len(indices):
+            found = bisect_left(indices, self._first_repeatable)
+            if found == len(indices):
                 return False
             self.position = max(self.position, indices.pop(found) + 1)
             return True
 
     def append(self) -> None:
+        """Count a new entry."""
         with self._lock:
             self.length += 1
             self.position = self.length

@@ -1,4 +1,8 @@
-"""``Journal``: a copy of what the script has logged, which survives a kill. A tracker's queue does not."""
+"""``Journal``: a copy of what the script has logged, which survives a kill. A tracker's queue does not.
+
+Weights & Biases and MLflow deliver entries in the background. After a restart, their patches read this copy
+to send the missing entries, and to recognize those that the script logs again.
+"""
 
 from __future__ import annotations
 

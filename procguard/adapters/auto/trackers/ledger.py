@@ -1,4 +1,10 @@
-"""``Ledger``: the file in the checkpoint directory that lists the runs that one rank has opened."""
+"""``Ledger``: the file in the checkpoint directory that lists the runs that one rank has opened.
+
+A *run* is an experiment tracker's record of one training. A restarted script opens its runs in the same
+order, so it gets the same keys from ``next_key``, and finds each run's ID or directory under its key. A user
+*goes back* by deleting checkpoints. The entries logged until then are *abandoned*: they do not suppress new
+entries for the same steps.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +86,7 @@ class Ledger:
             return not isinstance(error, FileNotFoundError)
 
     def _check_relaunch(self) -> None:
+        """At a new launch, handle a directory that another job uses or whose checkpoints were deleted."""
         if self._is_in_use():  # this job is about to be rejected
             self._content = _Content()
             self._is_writable = False
@@ -108,11 +115,15 @@ class Ledger:
         return f"{name} #{self._counts[name]}"
 
     def next_run_key(self, name: str) -> str:
-        """Like ``next_key``. A shell script may run several programs, each with runs of its own."""
+        """Return the key of the next run, skipping closed runs.
+
+        It names the program, because a shell script may run several, each with runs of its own.
+        """
         program = getattr(sys.modules["__main__"], "__file__", None) or ""
-        while (key := self.next_key(f"{name} of {os.path.basename(program)}")) in self.closed:
-            pass
-        return key
+        while True:
+            key = self.next_key(f"{name} of {os.path.basename(program)}")
+            if key not in self.closed:
+                return key
 
     def get(self, key: str, default: Any = None) -> Any:
         return self._content.entries.get(key, default)
@@ -135,6 +146,7 @@ class Ledger:
         self.set(f"{kind} files", [*self.files(kind), absolute(path)])
 
     def journal(self, key: str) -> Journal:
+        """Return the copy of what was logged to the run with this key."""
         name = f"{self.first_value(f'journal of {key}', uuid4().hex)}.jsonl"
         if isinstance(self._directory, Path):
             return Journal(self._directory / DIRECTORY / name)
@@ -143,8 +155,10 @@ class Ledger:
 
     def abandoned_entries(self, key: str, length: int) -> int:
         """Return how many of a history's ``length`` entries were logged before the user last went back."""
-        if (count := self._content.abandoned.setdefault(key, 0)) is None:
-            count = self._content.abandoned[key] = length
+        count = self._content.abandoned.setdefault(key, 0)
+        if count is None:
+            count = length
+            self._content.abandoned[key] = length
             self._write()
         return count
 
@@ -153,7 +167,10 @@ class Ledger:
         self._write()
 
     def note_last_checkpoint(self, *, has_failed: bool) -> None:
-        """A restart must not wait for a bucket that is unreachable."""
+        """Record the newest step on disk, so that the next launch notices deleted checkpoints.
+
+        After a failure, a bucket is skipped, because a restart must not wait for one that is unreachable.
+        """
         if self._content.entries and (isinstance(self._directory, Path) or not has_failed):
             with suppress(OSError):
                 self._content.last_checkpoint = self._newest_checkpoint()
@@ -171,6 +188,6 @@ class Ledger:
 
 
 def absolute(path: str | os.PathLike[str]) -> str:
-    """Trackers also accept URLs."""
+    """Return an absolute path. A URL, which trackers also accept, only loses its trailing slashes."""
     text = os.fspath(path)
     return text.rstrip("/") if "://" in text else os.path.abspath(text)

@@ -1,4 +1,8 @@
-"""Keeps Lightning's log directories, and stops it from taking the job's own files for another job's."""
+"""Keeps Lightning's log directories, and stops it from taking the job's own files for another job's.
+
+``scope.patch`` calls each wrapper below with the job's ``Runs`` and Lightning's original method.
+``runs.ledger`` survives restarts, and remembers the versions and files that this job has created.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ def patch_cli(module: Any) -> None:
 
 
 def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
+    """Return the ``version_N`` number that this logger had before the restart, or else a new one."""
     version = original(logger)
     ledger = runs.ledger
     with tolerating_errors(type(logger).__name__):
@@ -65,11 +70,15 @@ def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
 
 
 def _keep_slurm_version(runs: Runs, original: Method, connector: Any, logger: Any) -> None:
-    """The default logger's version is the ID of the Slurm job, which a new submission changes."""
+    """Give the default logger the version that it had in the job's first process.
+
+    The default logger's version is the ID of the Slurm job, which a new submission changes.
+    """
     original(connector, logger)
     if logger is True and runs.ledger.rank == "0":
         with tolerating_errors("Lightning's default logger"):
-            if (default := connector.trainer.logger)._version is not None:
+            default = connector.trainer.logger
+            if default._version is not None:
                 default._version = runs.ledger.first_value("Slurm version", default._version)
 
 
@@ -77,6 +86,7 @@ def _keep_slurm_version(runs: Runs, original: Method, connector: Any, logger: An
 
 
 def _open_csv(runs: Runs, original: Method, writer: Any, log_dir: str) -> None:
+    """Create a CSV writer, which appends to its file if an earlier process of this job began it."""
     key = runs.ledger.next_key(f"{CSV} {absolute(log_dir)}")
     is_own = runs.ledger.get(key, False)
     # That check deletes the file.
@@ -110,6 +120,7 @@ def _continue_csv(writer: Any) -> Iterable[dict[str, Any]]:
 
 
 def _log_row(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+    """Log a row, and take it back if the file already has it."""
     original(writer, *args, **kwargs)
     with tolerating_errors(CSV):
         row = writer.metrics[-1]
@@ -126,7 +137,10 @@ def _identity(row: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _is_name_taken(runs: Runs, original: Method, callback: Any, filepath: Any, trainer: Any) -> Any:
-    """A repeated step replaces its checkpoint. Otherwise ``last.ckpt`` goes stale beside ``last-v1.ckpt``."""
+    """Return whether a checkpoint's path exists, unless an earlier attempt at this step wrote it.
+
+    A repeated step replaces its checkpoint. Otherwise ``last.ckpt`` goes stale beside ``last-v1.ckpt``.
+    """
     exists = original(callback, filepath, trainer)
     is_repeated = False
     with tolerating_errors(CHECKPOINT):
@@ -149,7 +163,9 @@ def _save_config(
     if not is_guarded:
         original(callback, trainer, *args, **kwargs)
         return
-    directory, changes, is_writing = trainer.log_dir, {}, False  # ``log_dir`` is a collective call
+    directory = trainer.log_dir  # a collective call
+    changes = {}
+    is_writing = False
     with tolerating_errors(CONFIG):
         if trainer.is_global_zero:
             path = absolute(os.path.join(directory, callback.config_filename))

@@ -1,4 +1,8 @@
-"""Continues MLflow's runs, in the client that ``mlflow.start_run`` and ``MlflowClient`` share."""
+"""Continues MLflow's runs, in the client that ``mlflow.start_run`` and ``MlflowClient`` share.
+
+``scope.patch`` calls each wrapper below with the job's ``Runs`` and MLflow's original method. A restarted
+script gets its earlier run back, by the ID in ``runs.ledger``. Metrics that the run already has are dropped.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,10 @@ def patch_client(module: Any) -> None:
 def _create_run(
     runs: Runs, original: Method, client: Any, experiment_id: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """A script that has set a run ID does not get here."""
+    """Reopen the run that this call created before the restart, or create one.
+
+    A script that has set a run ID does not get here.
+    """
     key = runs.ledger.next_run_key(f"{TRACKER} run in experiment {experiment_id}")
     runs.has_ended[key] = lambda: runs.ledger.get(key, {}).get("id") in runs.followers.get(ENDED_RUNS, ())
     with tolerating_errors("the job's earlier MLflow run"):
@@ -118,14 +125,19 @@ def _log_param(
 
 
 def _nothing_pending(arguments: dict[str, Any]) -> Any:
-    """The script may wait on the result of an asynchronous call."""
+    """Return the result of a call whose entries were all dropped.
+
+    The script may wait on the result of an asynchronous call.
+    """
     if arguments.get("synchronous", True):
         return None
     return import_module("mlflow.utils.async_logging.run_operations").RunOperations([])
 
 
 def _follower(runs: Runs, client: Any, run_id: str) -> _Run | None:
-    if (key := f"{TRACKER} {run_id}") not in runs.followers:
+    """Return the ``_Run`` for an ID, creating it on first use, or None if that has failed."""
+    key = f"{TRACKER} {run_id}"
+    if key not in runs.followers:
         runs.followers[key] = None  # a failure is not retried in each step
         with tolerating_errors(TRACKER):
             runs.followers[key] = _Run(runs, key, client, run_id)
@@ -133,7 +145,10 @@ def _follower(runs: Runs, client: Any, run_id: str) -> _Run | None:
 
 
 class _Run:
-    """The constructor sends the metrics that were still queued when the last process failed."""
+    """Filters the metrics and parameters of one run.
+
+    The constructor sends the metrics that were still queued when the last process failed.
+    """
 
     def __init__(self, runs: Runs, key: str, client: Any, run_id: str) -> None:
         self._runs = runs
@@ -152,7 +167,10 @@ class _Run:
             yield metric.key, metric.step
 
     def _send_missing(self, client: Any, recent: Sequence[_Metric]) -> None:
-        """The queue has several threads, so the store's newest step proves nothing about earlier ones."""
+        """Send those of the ``recent`` metrics that the store lacks.
+
+        The queue has several threads, so the store's newest step proves nothing about earlier ones.
+        """
         stored = Counter(
             (key, point.step, point.timestamp)
             for key in {metric.key for metric in recent}
@@ -168,13 +186,18 @@ class _Run:
             client.store.log_batch(self._id, missing[start : start + BATCH_METRICS_MAX], [], [])
 
     def accepts(self, name: str, value: Any) -> bool:
-        """MLflow raises an error if a parameter changes, and some hold a time, a host or a memory address."""
-        if (earlier := self._params.get(name)) in (None, str(value)):
+        """Return whether a parameter is new or unchanged, and warn otherwise.
+
+        MLflow raises an error if a parameter changes, and some hold a time, a host or a memory address.
+        """
+        earlier = self._params.get(name)
+        if earlier in (None, str(value)):
             return True
         _log.warning("The MLflow run keeps its parameter %s=%.80s, which is now %.80s", name, earlier, value)
         return False
 
     def new_metrics(self, metrics: Sequence[Any]) -> list[Any]:
+        """Return the metrics that the run does not have yet, and keep a copy of them."""
         new = []
         entries = []
         for metric in metrics:

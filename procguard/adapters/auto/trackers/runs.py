@@ -1,4 +1,9 @@
-"""``Runs``: the tracker runs of this process, and their positions as a part of the job's state."""
+"""``Runs``: the tracker runs of this process, and their positions as a part of the job's state.
+
+A *run* is an experiment tracker's record, and its *position* is the number of entries logged so far. Each
+snapshot saves the positions. After a resume, only later entries can be logged a second time, and are dropped.
+The ``Ledger`` holds what must survive without a snapshot, such as the runs' IDs.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +25,10 @@ class RunsRecord(TypedDict):
 
 
 class Runs:
-    """Trackers ask ``is_new`` before they log an entry.
+    """The state that all trackers' patches share. They call ``is_new`` before they log an entry.
 
     Attributes:
-        histories: those of the open runs, by a key that is the same after a restart.
+        histories: the entries of each open run, by a key that is the same after a restart.
         writers: the history of each object that writes to a file.
         flushes: the function to call on each such object before a snapshot.
         followers: what a tracker's patch keeps about its runs, under keys that begin with its name.
@@ -44,7 +49,10 @@ class Runs:
         self._has_trained = False
 
     def history(self, key: str, earlier: Iterable[Hashable]) -> History:
-        """``earlier`` has the identities of the entries in the run. Only the first call reads it."""
+        """Return a run's history, and create it on the first call.
+
+        ``earlier`` has the identities of the entries in the run. Only the first call reads it.
+        """
         if key not in self.histories:
             self.histories[key] = History(earlier)
             self._move(key)
@@ -62,6 +70,7 @@ class Runs:
 
     @contextmanager
     def following(self, training: Training) -> Iterator[None]:
+        """Include the positions in a training's snapshots, and mark the job as unfinished."""
         training.parts["trackers"] = self
         self._training = training
         self._has_trained = False
@@ -85,7 +94,10 @@ class Runs:
         return {"positions": {}, "closed": []}
 
     def save(self) -> RunsRecord:
-        """The steps before a snapshot do not run again, so their entries must leave the buffers now."""
+        """Flush the writers, and return the positions and the closed runs for a snapshot.
+
+        The steps before a snapshot do not run again, so their entries must leave the buffers now.
+        """
         for writer, flush in list(self.flushes.items()):
             with tolerating_errors(type(writer).__name__):
                 flush(writer)
@@ -103,5 +115,6 @@ class Runs:
         return []
 
     def _move(self, key: str) -> None:
+        """Move a history past the entries that the script does not repeat."""
         history = self.histories[key]
         history.move_to(max(self._loaded.get(key, 0), self.ledger.abandoned_entries(key, history.length)))

@@ -1,4 +1,8 @@
-"""Decides when the patches of the trackers apply, and to which job's runs."""
+"""Decides when the patches of the trackers apply, and to which job's runs.
+
+A patch of an experiment tracker stays installed. On each call, it gets the ``Runs`` of the current checkpoint
+directory from ``scope``, and only calls the original if there are none.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,8 @@ Method = Callable[..., Any]
 
 
 class Scope:
+    """The switch for all patches. It is off in forked children and in jobs with replicas."""
+
     def __init__(self) -> None:
         self._mode: ModeChoice | None = None
         self._runs: dict[object, Runs] = {}
@@ -33,9 +39,10 @@ class Scope:
         self._runs.clear()
 
     def runs(self) -> Runs | None:
-        """Return None unless the job is saved as one world. All ranks agree on that."""
+        """Return the job's runs, or None unless the job is saved as one world. All ranks agree on that."""
         with suppress(UsageError):  # the trainer reports it
-            if (mode := self._mode) and self._pid == os.getpid() and mode.directory and mode.is_one_world:
+            mode = self._mode
+            if mode and self._pid == os.getpid() and mode.directory and mode.is_one_world:
                 if mode.directory not in self._runs:
                     from procguard.adapters.auto.trackers.runs import Runs
 
@@ -49,8 +56,9 @@ class Scope:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """For a training that a restart does not repeat, such as a trial of a search."""
-        mode, self._mode = self._mode, None
+        """Turn the patches off for a training that a restart does not repeat, such as a search's trial."""
+        mode = self._mode
+        self._mode = None
         try:
             yield
         finally:

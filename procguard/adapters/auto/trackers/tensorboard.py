@@ -1,4 +1,9 @@
-"""Continues the runs of ``SummaryWriter``, from PyTorch or tensorboardX. Each process adds an event file."""
+"""Continues the runs of ``SummaryWriter``, from PyTorch or tensorboardX. Each process adds an event file.
+
+``scope.patch`` calls each wrapper below with the job's ``Runs`` and the original method. ``runs.ledger``
+remembers the job's directories and event files across restarts. A new writer reads the earlier files, and
+drops each event whose step and tags they already have.
+"""
 
 from __future__ import annotations
 
@@ -36,13 +41,17 @@ def patch_transformers(module: Any) -> None:
 
 
 def _keep_trainer_directory(runs: Runs, original: Method) -> Any:
-    """Its name has the time and the host. Only rank 0 writes to it."""
+    """Return the default log directory that Transformers chose in the job's first process.
+
+    Its name has the time and the host. Only rank 0 writes to it.
+    """
     if runs.ledger.rank != "0":
         return original()
     return runs.ledger.first_value(runs.ledger.next_key("Trainer directory"), original())
 
 
 def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+    """Create a ``SummaryWriter``. Without a directory, it reuses the one from before the restart."""
     if args or kwargs.get("log_dir") or kwargs.get("logdir"):
         original(writer, *args, **kwargs)
         return
@@ -55,6 +64,7 @@ def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: An
 
 
 def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+    """Create a ``FileWriter``, and load the history of the job's earlier files in its directory."""
     original(writer, *args, **kwargs)
     with tolerating_errors(TRACKER):
         path = absolute(getattr(writer.event_writer, "_ev_writer", writer.event_writer)._file_name)
@@ -88,7 +98,8 @@ def _identity(event: Any, step: Any = None) -> Hashable:
 def _identities_in(paths: list[str], event_type: Any) -> Iterator[Hashable]:
     for path in paths:
         for record in _records_in(path):
-            if (event := event_type.FromString(record)).summary.value:
+            event = event_type.FromString(record)
+            if event.summary.value:
                 yield _identity(event)
 
 
@@ -97,7 +108,8 @@ def _records_in(path: str) -> Iterator[bytes]:
     with suppress(FileNotFoundError), files.open(path, "rb") as file:
         while len(header := file.read(HEADER.size)) == HEADER.size:
             (length,) = HEADER.unpack(header)
-            if len(record := file.read(length + CHECKSUM_BYTES)) == length + CHECKSUM_BYTES:
+            record = file.read(length + CHECKSUM_BYTES)
+            if len(record) == length + CHECKSUM_BYTES:
                 yield record[:length]
 
 

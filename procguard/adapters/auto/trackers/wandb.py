@@ -1,4 +1,9 @@
-"""Continues the runs of Weights & Biases, whether a framework or the script calls ``wandb.init``."""
+"""Continues the runs of Weights & Biases, whether a framework or the script calls ``wandb.init``.
+
+``scope.patch`` calls the wrappers with the job's ``Runs`` and the original function. A restarted script
+resumes the run whose ID is in ``runs.ledger``. Each call of ``log`` is also copied to a file. From that copy,
+the next process sends the rows that were lost, and recognizes the calls that the script repeats.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def patch_init(module: Any) -> None:
 
 
 def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
+    """Resume the run that this call began before the restart, or begin one. Then filter its logging."""
     run = None
     key = ""
     with tolerating_errors("the job's earlier wandb run"):  # it may have been deleted
@@ -69,7 +75,10 @@ def _chosen_id(arguments: Mapping[str, Any]) -> Any:
 
 
 def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, **kwargs: Any) -> Any:
-    """A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes."""
+    """Let the script change the config of a resumed run.
+
+    A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes.
+    """
     if any(config is resumed for resumed in runs.followers.get(RESUMED_CONFIGS, ())):
         args = args[:2]
         kwargs = kwargs | {"allow_val_change": True}
@@ -77,12 +86,16 @@ def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, 
 
 
 class _Axes:
-    """wandb adds a custom x-axis's last value to each row that lacks it. A new process does not know that."""
+    """Tracks the last value of each custom x-axis from ``define_metric``.
+
+    wandb adds a custom x-axis's last value to each row that lacks it. A new process does not know that.
+    """
 
     def __init__(self, run: Any) -> None:
         self.last_values: dict[str, Any] = {}
         self._by_pattern: dict[str, str] = {}
-        self._publish, run._metric_callback = run._metric_callback, self._define
+        self._publish = run._metric_callback
+        run._metric_callback = self._define
 
     def _define(self, metric: Any) -> None:
         self._publish(metric)
@@ -99,7 +112,10 @@ class _Axes:
 
 
 class _Run:
-    """The constructor sends the rows that wandb had not yet stored when the last process failed."""
+    """Filters and copies the calls of one run's ``log``.
+
+    The constructor sends the rows that wandb had not yet stored when the last process failed.
+    """
 
     def __init__(self, runs: Runs, run: Any) -> None:
         key = f"{TRACKER} {run.id}"
@@ -117,7 +133,10 @@ class _Run:
             self._advance(call)
 
     def _continue_offline(self, key: str, run: Any) -> int:
-        """Each process writes a file of its own, whose rows would begin at 0 again."""
+        """Make an offline run continue after its last stored row, and return the next row.
+
+        Each process writes a file of its own, whose rows would begin at 0 again.
+        """
         row = 0
         if earlier := self._runs.ledger.get(key):
             row = max(earlier["first_row"], wandb_files.next_step(earlier["file"]))
@@ -127,6 +146,7 @@ class _Run:
         return row
 
     def _read_journal(self, lost: list[_Call]) -> Iterator[Hashable]:
+        """Yield the identity of each earlier call, and add to ``lost`` those that wandb has not stored."""
         for call in map(_Call._make, self._journal):
             if call.row >= self._row:
                 lost.append(call)
@@ -141,7 +161,8 @@ class _Run:
                 identity = hashlib.blake2b(repr([steps, sorted(data)]).encode(), digest_size=8).hexdigest()
                 if not self._runs.is_new(self._history, identity):
                     return
-                values |= (axes := self._axes.missing_from(data))
+                axes = self._axes.missing_from(data)
+                values |= axes
                 self._axes.last_values |= values
                 if self._is_continued:
                     data = {**data, **axes}
@@ -153,7 +174,7 @@ class _Run:
 
     def _advance(self, call: _Call) -> None:
         if call.row >= self._row:  # wandb ignores an earlier step
-            self._row = call.row + call.commit
+            self._row = call.row + 1 if call.commit else call.row
             self._is_row_open = not call.commit
 
 
