@@ -41,14 +41,7 @@ from procguard.agent.hangs.investigator import Stall
 from procguard.agent.hangs.liveness import Hang, SharedDetector
 from procguard.agent.link import STDERR_FD, GroupLink
 from procguard.agent.plan import JobPlan
-from procguard.agent.spec import (
-    DEFAULT_ROLE,
-    Diagnosis,
-    RunResult,
-    WorkerGroup,
-    WorkerSpec,
-    WorkerState,
-)
+from procguard.agent.spec import DEFAULT_ROLE, Diagnosis, RunResult, WorkerGroup, WorkerSpec, WorkerState
 from procguard.agent.status.collector import one_world_collector
 from procguard.agent.workers.environment import assign_ranks
 from procguard.agent.workers.event_lines import EventLines

@@ -15,9 +15,7 @@ from queue import SimpleQueue
 
 from procguard.agent.group import messages
 from procguard.agent.group.events import EventReporter
-from procguard.agent.group.idle_times import (
-    IdleTimeExchange,
-)
+from procguard.agent.group.idle_times import IDLE_REPORT, IdleTimeExchange  # noqa: F401 - its released path
 from procguard.agent.hangs.collector import ExchangeFn
 from procguard.agent.hangs.investigator import Investigator, Stall
 from procguard.agent.hangs.liveness import Hang, Liveness, SharedDetector
