@@ -531,8 +531,8 @@ class Hosting:
         """Return the effects that are due."""
         # The time for which this process was suspended is no evidence that another launcher is silent.
         if gap_s := self._suspensions.tick(now):
-            self._seen_at = self._seen_at + gap_s
-            self._contact_at = self._contact_at + gap_s
+            self._seen_at += gap_s
+            self._contact_at += gap_s
             self._holder_answered_at += gap_s
             self._other_holder_heard_at += gap_s
             self._waiting_since += gap_s

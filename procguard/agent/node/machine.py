@@ -402,7 +402,7 @@ class NodeMachine:
     def _start(self, name: str, group: _Group) -> Effect:
         group.state = _State.RUNNING
         group.status = AgentStatus()
-        group.starts = group.starts + 1
+        group.starts += 1
         group.exit_code = DONE
         group.was_stopped = False
         self._serial += 1

@@ -97,5 +97,4 @@ class Models:
 
 
 def _alive(references: list[ref[Any]]) -> list[Any]:
-    targets = [reference() for reference in references]
-    return [target for target in targets if target is not None]
+    return [target for reference in references if (target := reference()) is not None]

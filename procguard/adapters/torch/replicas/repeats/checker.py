@@ -433,7 +433,7 @@ class GradientChecker:
         if manager.participating_rank() not in decision.blamed:
             return
         self._was_blamed = True
-        self._blames = self._blames + 1
+        self._blames += 1
         step.final_buffers = []
         self._report.mark_wrong_result()
         host = socket.gethostname()
