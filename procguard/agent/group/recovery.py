@@ -1,27 +1,27 @@
-"""Collects this node's facts for the recovery policy, and applies its decisions to the snapshots."""
+"""Collects this node's facts for the recovery policy, and applies its decisions to the snapshots.
+
+While the workers run, ``GroupLoop`` has ``Recovery`` fill in an ``AttemptReport``, which the node takes to
+the next rendezvous. The new round comes with the policy's ``Decision``, for example to pause, to resume from
+older state, or to end the job. If the rendezvous makes none, the same policy (``lighthouse.recovery``) runs
+here.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
-from contextlib import suppress
 from math import inf
 
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.plan import JobPlan
 from procguard.client.rendezvous.rounds import Round
-from procguard.errors import ProcGuardError
 from procguard.lighthouse.recovery.limits import limit_on_failure
 from procguard.lighthouse.recovery.nodes import Cluster
 from procguard.lighthouse.recovery.policy import Attempt, decide
 from procguard.process.oom import OomWatch
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import event_line
-from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.finished import has_finished
 from procguard.snapshots.server.core import SnapshotServer
-from procguard.snapshots.storage.locations import locate
-from procguard.system.threads import start_thread
 from procguard.wire.recovery_messages import AttemptReport, Decision
 from procguard.wire.rendezvous_messages import COLD_RETRY
 
@@ -54,16 +54,6 @@ class Recovery:
         self._round: Round | None = None
         self._pause_ends_at = 0.0
         self._begin_attempt()
-        self.has_earlier_checkpoint = False
-        """Whether a restart could resume even if the first attempt fails before it has loaded anything."""
-        if plan.checkpoint_dir and plan.resets_restarts:
-            start_thread("procguard-recovery", self._find_checkpoint, plan.checkpoint_dir)
-
-    def _find_checkpoint(self, name: str) -> None:
-        with suppress(OSError, ProcGuardError):  # the workers explain what is wrong with the directory
-            directory = CheckpointDirectory(locate(name))
-            newest = directory.steps()[:1]
-            self.has_earlier_checkpoint = bool(newest) and not has_finished(directory, newest[0])
 
     def close(self) -> None:
         self._oom.close()
@@ -71,13 +61,14 @@ class Recovery:
     def _begin_attempt(self) -> None:
         self._report = AttemptReport(self._limits)
         self._began_at = time.monotonic()
-        self._first_step_at = self._loading_since = inf
+        self._first_step_at = inf
+        self._loading_since = inf
         self._oom_kill_at = -inf
 
     # --- while the workers run ---
 
     def observe(self) -> None:
-        """Call before each event."""
+        """Record the workers' progress and any OOM kill. Call this before each event."""
         now = time.monotonic()
         report = self._report
         with self._hangs as detector:
@@ -92,6 +83,7 @@ class Recovery:
             self._oom_kill_at = now
 
     def workers_stopping(self) -> None:
+        """Blame the attempt's end on a lack of memory, if an OOM kill has just preceded it."""
         if time.monotonic() - self._oom_kill_at < OOM_DELAY_S and self._snapshots.is_in_use:
             self._report = self._report._replace(ran_out_of_memory=True)
 
@@ -99,7 +91,10 @@ class Recovery:
         self._report = self._report._replace(has_nan=True)
 
     def workers_stopped(self) -> None:
-        """Only the policy may distrust a snapshot, so what the launcher saves next is the newest one."""
+        """Record whether the attempt has loaded a snapshot, and keep trusting that snapshot.
+
+        Only the policy may distrust a snapshot, so what the launcher saves next is the newest one.
+        """
         has_resumed = self._snapshots.set_trust(is_trusted=True) and self._snapshots.has_begun_resume
         self._report = self._report._replace(has_resumed=has_resumed)
 
@@ -121,6 +116,7 @@ class Recovery:
     # --- between attempts ---
 
     def final_report(self) -> AttemptReport:
+        """Complete and return the report on the attempt that has ended."""
         self.observe()
         recorder = self._console.recorder
         gradients = self._snapshots.nan_gradients.copy()
@@ -164,11 +160,12 @@ class Recovery:
         return decide(attempt, Cluster()).decision
 
     def begin_pause(self, seconds: float) -> None:
+        """Start the pause before a restart, and write the newest snapshot meanwhile."""
         self._pause_ends_at = time.monotonic() + seconds
         self._snapshots.save_between_attempts(frees_memory=self.decision.frees_memory)
 
     def pause_left_s(self) -> float:
-        """Return when to ask again, or 0 if the workers may start."""
+        """Return the seconds until the next check, or 0 if the pause and its write have ended."""
         return max(self._pause_ends_at - time.monotonic(), SAVE_POLL_S if self._snapshots.is_saving else 0.0)
 
     def workers_starting(self) -> None:
