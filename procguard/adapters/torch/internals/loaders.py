@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -29,8 +30,14 @@ def keeps_iterator(loader: DataLoader[Any]) -> bool:
     return any(is_iterator(value) for key, value in vars(loader).items() if key != WORKERS_KEY)
 
 
+def existing_iterators() -> list[Any]:
+    """Return the plain ``DataLoader`` iterators of this process. This is slow."""
+    kinds = (dataloader._SingleProcessDataLoaderIter, dataloader._MultiProcessingDataLoaderIter)
+    return [referrer for referrer in gc.get_referrers(*kinds) if type(referrer) in kinds]
+
+
 def batches_read(iterator: Any) -> int:
-    return int(iterator._num_yielded)
+    return getattr(iterator, "_num_yielded", 0)  # its constructor may have failed
 
 
 def twin_of(loader: DataLoader[Any]) -> DataLoader[Any]:

@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard import Checkpointer
+from procguard.adapters.torch.internals.loaders import existing_iterators
 from procguard.adapters.torch.state.data import caveats, position, turns
 from tests.adapters.torch.one_world.generated.sources import (
     KeepsIterator,
@@ -146,3 +147,16 @@ def test_another_loader_is_named_only_if_one_pass_is_read_across_steps(tmp_path,
                 next(kept if keeps_iterator else iter(other))
                 saver.end_step()
     assert (caveats.UNFOLLOWED in caplog.text) == keeps_iterator
+
+
+def test_an_iterator_from_before_the_checkpointer_is_named_at_the_first_snapshot(tmp_path, caplog):
+    loader, other = DataLoader(range(4)), DataLoader(range(9))
+    kept = iter(other)
+    assert kept in existing_iterators()
+    with Checkpointer(tmp_path, state={"unused": {}}, loader=[loader, other], snapshot_every=1) as saver:
+        for _ in saver.epochs(1):
+            for _ in loader:
+                next(kept)
+                saver.end_step()
+    assert caveats.UNFOLLOWED in caplog.text
+    assert "The job is protected" not in caplog.text

@@ -33,8 +33,8 @@ EARLY_ITERATOR = (
 )
 OTHER_THREAD = "the training thread does not read the DataLoader itself. Use its num_workers to read ahead"
 UNFOLLOWED = (
-    "the script keeps the iterator of another DataLoader across steps, and a restart begins it again. "
-    "Make it one of the training loaders, or create a new iterator for each evaluation"
+    "the script keeps a DataLoader's iterator across steps, and a restart begins it again. Pass that loader "
+    "as a training loader and create its iterator during training, or create a new one for each evaluation"
 )
 IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do that in the dataset"
 

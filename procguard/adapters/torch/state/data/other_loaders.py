@@ -26,6 +26,7 @@ from procguard.adapters.torch.state.data.tracker import (
     listening,
     tracker_of,
 )
+from procguard.env import TrainerSettings
 from procguard.system.logs import once_per_console
 
 LOST_WORKERS = (
@@ -33,6 +34,9 @@ LOST_WORKERS = (
     "without a restart. It can be for a plain DataLoader, unless that has persistent workers and the script "
     "leaves an evaluation or a stream early"
 )
+
+_batches_read = WeakKeyDictionary[Any, int | None]()
+"""How far each iterator of the script was at the latest snapshot. None if its pass began after that."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -48,10 +52,10 @@ class OtherLoaders:
         self._pending: dict[str, list[LoaderRecord | None]] = {}
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
-        self._batches_read = WeakKeyDictionary[Any, int | None]()
-        """How far each iterator was at the latest snapshot. None if its pass began after that."""
         self.has_unsaved_position = False
         watch_loaders()
+        for iterator in list(_batches_read):
+            _batches_read[iterator] = loaders.batches_read(iterator)
         OtherLoaders.current = self
 
     def before_pass(self, loader: DataLoader[Any]) -> None:
@@ -73,17 +77,14 @@ class OtherLoaders:
             if record["workers"] and record["workers"]["are_lost"]:
                 _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
 
-    def pass_began(self, iterator: Any) -> None:
-        self._batches_read[iterator] = None
-
     def find_unsaved_positions(self, saved: Collection[LoaderTracker]) -> None:
         """Call at each snapshot, with the trackers of the training loaders."""
         for tracker in saved:
             if (iterator := tracker.iterator()) is not None:
-                self._batches_read.pop(iterator, None)
-        for iterator, before in list(self._batches_read.items()):
+                _batches_read.pop(iterator, None)
+        for iterator, before in list(_batches_read.items()):
             now = loaders.batches_read(iterator)
-            self._batches_read[iterator] = now
+            _batches_read[iterator] = now
             if before is not None and now > before:
                 self.has_unsaved_position = True
 
@@ -115,6 +116,8 @@ def _record_of(tracker: LoaderTracker) -> LoaderRecord:
 def watch_loaders() -> None:
     """Call this early. Workers that have started before it cannot be restored."""
     original = DataLoader.__iter__
+    if not TrainerSettings.read().restart_count:  # the search would delay a restart, only to warn again
+        _batches_read.update(dict.fromkeys(loaders.existing_iterators()))
 
     def begin_pass(loader: DataLoader[Any]) -> Any:
         if current_listener() or not (loader.persistent_workers and loader.num_workers):
@@ -126,9 +129,12 @@ def watch_loaders() -> None:
 
     def iterate(loader: DataLoader[Any]) -> Any:
         iterator = begin_pass(loader)
-        others = OtherLoaders.current
-        if others is not None and loaders.is_iterator(iterator) and not is_in_request():
-            others.pass_began(iterator)
+        if not loaders.is_iterator(iterator):
+            return iterator
+        if is_in_request():
+            _batches_read.pop(iterator, None)  # persistent workers keep their iterator
+        else:
+            _batches_read[iterator] = None
         return iterator
 
     DataLoader.__iter__ = iterate
