@@ -116,12 +116,12 @@ bench: $(PEERS)/.ready ## Run the benchmarks (needs an idle machine)
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
 nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs root)
-	$(BIN)/python -m nemesis
-	$(BIN)/python -m nemesis --checkpoints
-	$(BIN)/python -m nemesis --nodes
-	$(BIN)/python -m nemesis --bucket
-	$(BIN)/python -m nemesis --overlap
-	$(BIN)/python -m nemesis --one-world
+	$(BIN)/python -m stress.nemesis
+	$(BIN)/python -m stress.nemesis --checkpoints
+	$(BIN)/python -m stress.nemesis --nodes
+	$(BIN)/python -m stress.nemesis --bucket
+	$(BIN)/python -m stress.nemesis --overlap
+	$(BIN)/python -m stress.nemesis --one-world
 
 # PART=one-world runs one part. SEED=n repeats the inputs of the fuzzers and nemesis.
 release-check: $(ALL_COMPILED) ## Run every test that CI leaves out, the fuzzers and nemesis (needs root)

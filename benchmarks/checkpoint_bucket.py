@@ -24,12 +24,12 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, median, new_report
-from nemesis.bucket import minio
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part
 from procguard.snapshots.slots import DATA_START, Index, Slot
 from procguard.snapshots.storage.bucket import part_plan
 from procguard.snapshots.storage.locations import locate
+from stress.nemesis.bucket import minio
 
 CHECKPOINT, PLAIN, TUNED = "checkpoint", "plain multipart upload", "multipart upload with large parts"
 TENSOR_BYTES, DEADLINE_S = 16_000_000, 1800

@@ -1,7 +1,7 @@
 """How many malformed frames a lighthouse accepts, and how much they delay failure notifications.
 
 Three conditions alternate: no flood, a flood at a bare ROUTER socket, which shows the cost to the machine
-alone, and a flood at the lighthouse. ``fuzz.live`` checks that the same traffic does no harm.
+alone, and a flood at the lighthouse. ``stress.fuzz.live`` checks that the same traffic does no harm.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import click
 from benchmarks.detection import crash, measure
 from benchmarks.fleet import Fleet
 from benchmarks.report import Case, Target, median, new_report, quantile
-from fuzz.live import attack_on_a_job
+from stress.fuzz.live import attack_on_a_job
 
 ROUNDS = 4
 DELAY_MS_MAX = 10

@@ -23,8 +23,8 @@ import click
 
 from benchmarks import network_link
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
-from nemesis.hosts import Hosts, host_name
 from procguard.lighthouse.lease import read_lease
+from stress.nemesis.hosts import Hosts, host_name
 
 JOURNAL = "journal.jsonl"
 NODES, RANKS = 2, 2

@@ -362,7 +362,9 @@ def find_alias(name: str) -> ModuleSpec | None:
 
 
 def _find_simulator(name: str) -> ModuleSpec | None:
-    """Resolve ``procguard.sim`` to the top-level ``sim`` package, which exists only in a source checkout."""
-    source = Path(__file__).parent.parent / "sim" / "__init__.py"
-    found = find_spec("sim")
-    return spec_from_file_location(name, source) if found and found.origin == str(source) else None
+    """Resolve ``procguard.sim`` to ``stress.sim``, which exists only in a source checkout."""
+    tools = Path(__file__).parent.parent / "stress"
+    found = find_spec("stress")
+    if found is None or found.origin != str(tools / "__init__.py"):
+        return None
+    return spec_from_file_location(name, tools / "sim" / "__init__.py")

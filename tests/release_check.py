@@ -65,13 +65,13 @@ def commands(part, seed, workers):
                 "--examples=1000",
             )
     elif part == "fuzz":
-        yield *PYTHON, "fuzz.codec", f"--seed={seed}"
-        yield *PYTHON, "fuzz.live", f"--seed={seed}"
+        yield *PYTHON, "stress.fuzz.codec", f"--seed={seed}"
+        yield *PYTHON, "stress.fuzz.live", f"--seed={seed}"
         yield *PYTHON, "benchmarks.soak"
     else:
         generator = random.Random(seed)
         for mode in NEMESIS_MODES:
-            yield *PYTHON, "nemesis", *mode, "--seed", *map(str, generator.sample(NEMESIS_SEEDS, 2))
+            yield *PYTHON, "stress.nemesis", *mode, "--seed", *map(str, generator.sample(NEMESIS_SEEDS, 2))
 
 
 def passes(command):

@@ -456,7 +456,7 @@ def test_no_directory_has_more_than_25_modules():
     assert [directory for directory, count in counts.items() if count > 25] == []
 
 
-@pytest.mark.parametrize("package", ["procguard", "sim"])
+@pytest.mark.parametrize("package", ["procguard", "stress/sim"])
 def test_no_modules_import_each_other_in_a_cycle_even_for_type_checking(package):
     graph = {}
     for path in (REPOSITORY / package).rglob("*.py"):

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from nemesis.network import address
+from stress.nemesis.network import address
 from tests.harness.training import STEPS_TO_CONFIRM
 
 pytestmark = pytest.mark.slow

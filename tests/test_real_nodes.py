@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nemesis.hosts import Names
-from nemesis.network import address
+from stress.nemesis.hosts import Names
+from stress.nemesis.network import address
 from tests.harness.job import TORCHRUN
 
 pytestmark = pytest.mark.slow

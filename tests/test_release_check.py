@@ -37,7 +37,7 @@ def test_only_the_generated_trainings_the_fuzzers_and_nemesis_depend_on_the_seed
 
 
 def test_a_failed_part_fails_the_check_and_the_others_still_run(monkeypatch, capsys):
-    monkeypatch.setattr(subprocess, "call", lambda command: int("fuzz.live" in command))
+    monkeypatch.setattr(subprocess, "call", lambda command: int("stress.fuzz.live" in command))
     assert main(["fuzz", "rest"]) == 1
     output = capsys.readouterr().out
     assert "fuzz: failed" in output and "rest: passed" in output

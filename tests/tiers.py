@@ -128,7 +128,7 @@ def pytest_terminal_summary(terminalreporter, config):
 
 def missing_dependencies() -> list[str]:
     """Return what the integration tests need and this machine lacks."""
-    from nemesis.bucket import minio
+    from stress.nemesis.bucket import minio
     from tests.slurm import cluster
     from tests.web import browser
 

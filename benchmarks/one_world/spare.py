@@ -18,8 +18,8 @@ from benchmarks.one_world.trainer_job import (
     training,
 )
 from benchmarks.report import Case
-from nemesis.hosts import Hosts, host_name
 from procguard.lighthouse.lease import read_lease
+from stress.nemesis.hosts import Hosts, host_name
 
 COORDINATOR, VICTIM, SPARE = range(3)
 SPARE_START_STEPS = 10

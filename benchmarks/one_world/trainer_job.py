@@ -17,7 +17,7 @@ from typing import NamedTuple
 import click
 import psutil
 
-from nemesis.hosts import base_environment
+from stress.nemesis.hosts import base_environment
 
 RANKS, LIMIT_S = 2, 900.0
 TORCHRUN, ONE_WORLD, REPLICAS = "torchrun", "one world", "replicas"

@@ -15,7 +15,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 sys.path.append(str(HERE.parent.parent))
 
-from nemesis.bucket.minio import BUCKET, Minio  # noqa: E402
+from stress.nemesis.bucket.minio import BUCKET, Minio  # noqa: E402
 
 
 def run(name, location, root):

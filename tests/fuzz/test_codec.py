@@ -15,7 +15,10 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
-from fuzz.codec import (
+from procguard.errors import ProtocolError
+from procguard.wire.codec import WIRE, Codec
+from procguard.wire.messages import Beacon, HelloWanted, Incarnation, Participant, Token
+from stress.fuzz.codec import (
     ROTATION,
     Decoder,
     Total,
@@ -25,10 +28,7 @@ from fuzz.codec import (
     run_chunk,
     same,
 )
-from fuzz.mutation import EDGE_VALUES, HEAVY, Mutator, frame_of, frames_of
-from procguard.errors import ProtocolError
-from procguard.wire.codec import WIRE, Codec
-from procguard.wire.messages import Beacon, HelloWanted, Incarnation, Participant, Token
+from stress.fuzz.mutation import EDGE_VALUES, HEAVY, Mutator, frame_of, frames_of
 from tests.harness.process import REPOSITORY
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,7 @@ def test_fuzzing_the_decoders_with_a_fixed_seed_finds_no_bug() -> None:
     """Each decoder must get its share of the inputs, and must reject most of them but accept some."""
     chunk = run_chunk(SEED, 0, INPUTS)
     replays = [
-        f"python -m fuzz.codec --seed {SEED} --only {f.number} ({f.decoder}: {f.text})"
+        f"python -m stress.fuzz.codec --seed {SEED} --only {f.number} ({f.decoder}: {f.text})"
         for f in chunk.failures
     ]
     assert not replays
@@ -60,7 +60,7 @@ def test_each_input_depends_only_on_the_seed_and_its_index_not_on_the_generation
 
 
 def test_the_fuzzer_cli_replays_a_single_input_given_its_seed_and_index() -> None:
-    command = [sys.executable, "-m", "fuzz.codec", "--seed", "1", "--only", "2"]
+    command = [sys.executable, "-m", "stress.fuzz.codec", "--seed", "1", "--only", "2"]
     ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=True)
     assert ran.stdout.startswith("input 2 of seed 1, for wire, ")
 
@@ -127,7 +127,7 @@ def test_the_fuzzer_detects_a_decoder_that_raises_an_exception_other_than_protoc
 
 
 def test_the_fuzzer_reports_an_input_that_exceeds_the_cpu_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fuzz.codec.SLOW_S", 0.0)
+    monkeypatch.setattr("stress.fuzz.codec.SLOW_S", 0.0)
     (failure,) = run_chunk(SEED, 0, 10).failures
     assert failure.text.endswith("s of CPU")
 

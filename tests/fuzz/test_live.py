@@ -14,7 +14,7 @@ from random import Random
 import pytest
 import zmq
 
-from fuzz import zmtp
+from stress.fuzz import zmtp
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import LONG_DEADLINE_S
 
@@ -29,7 +29,16 @@ def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
 
     A job that trains during the run must lose no steps, and no healthy replica may be reported as failed.
     """
-    command = [sys.executable, "-m", "fuzz.live", *SMALL, "--kills=1", "--members=2", "--rate=2000", "--json"]
+    command = [
+        sys.executable,
+        "-m",
+        "stress.fuzz.live",
+        *SMALL,
+        "--kills=1",
+        "--members=2",
+        "--rate=2000",
+        "--json",
+    ]
     ran = subprocess.run(
         command, cwd=REPOSITORY, capture_output=True, text=True, timeout=LONG_DEADLINE_S, check=False
     )

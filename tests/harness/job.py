@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from nemesis.hosts import Hosts, Names
-from nemesis.network import NetworkError
+from stress.nemesis.hosts import Hosts, Names
+from stress.nemesis.network import NetworkError
 from tests.harness.process import Process, Subprocess
 from tests.harness.waiting import DEADLINE_S, lines, until
 

@@ -16,7 +16,7 @@ from tests.harness.waiting import LONG_DEADLINE_S
 SCRIPT = """
 import json, os, time, torch
 from pathlib import Path
-from nemesis import problem
+from stress.nemesis import problem
 from procguard.adapters.torch import prepare
 
 replica, rank, restarts = (
@@ -101,7 +101,7 @@ class Training(Job):
 def reference(step):
     import torch
 
-    from nemesis.reference import Reference
+    from stress.nemesis.reference import Reference
 
     dtype, threads = torch.get_default_dtype(), torch.get_num_threads()
     try:

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from nemesis import account
-from nemesis.record import Failures
+from stress.nemesis import account
+from stress.nemesis.record import Failures
 
 
 def violations(line="a was lost", count="1 failure", step=9, host="a", total=1):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nemesis import lost_time
-from nemesis.record import Event
+from stress.nemesis import lost_time
+from stress.nemesis.record import Event
 
 
 def test_a_pause_and_repeated_steps_are_lost():

@@ -1,4 +1,4 @@
-"""The seeds of ``python -m nemesis --nodes``."""
+"""The seeds of ``python -m stress.nemesis --nodes``."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from nemesis import network
-from nemesis.__main__ import main
-from nemesis.hosts import REPOSITORY
-from nemesis.node_loss.job import lighthouse_host
-from nemesis.node_loss.schedule import make_node_plan
-from nemesis.plan import Feature, Settings
-from nemesis.results import command_for
+from stress.nemesis import network
+from stress.nemesis.__main__ import main
+from stress.nemesis.hosts import REPOSITORY
+from stress.nemesis.node_loss.job import lighthouse_host
+from stress.nemesis.node_loss.schedule import make_node_plan
+from stress.nemesis.plan import Feature, Settings
+from stress.nemesis.results import command_for
 
 PLANS = [make_node_plan(seed, Settings()) for seed in range(1, 21)]
 
@@ -38,7 +38,7 @@ def test_every_seed_leaves_enough_nodes_to_finish():
 
 
 def test_the_printed_command_repeats_the_seed(capsys):
-    assert command_for(PLANS[2]) == "python -m nemesis --nodes --seed=3"
+    assert command_for(PLANS[2]) == "python -m stress.nemesis --nodes --seed=3"
     assert main(["--nodes", "--seed=3", "--dry-run"]) == 0
     assert capsys.readouterr().out == "seed 3, 3x1-3n: host:none host:none\n"
 
@@ -58,6 +58,6 @@ def test_a_job_finishes_with_the_reference_weights_after_losing_the_node_that_ho
         network.check_support()
     except network.NetworkError as error:
         pytest.skip(f"needs root and iproute2: {error}")
-    command = [sys.executable, "-m", "nemesis", "--nodes", "--seed=1", "--max-stall=120"]
+    command = [sys.executable, "-m", "stress.nemesis", "--nodes", "--seed=1", "--max-stall=120"]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

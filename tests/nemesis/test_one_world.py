@@ -1,4 +1,4 @@
-"""The seeds of ``python -m nemesis --one-world``, and what the oracle requires of them."""
+"""The seeds of ``python -m stress.nemesis --one-world``, and what the oracle requires of them."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import math
 
 import pytest
 
-from nemesis import oracle
-from nemesis.__main__ import main
-from nemesis.directory import Directory
-from nemesis.node_loss.job import STEPS_BEFORE_LOSS
-from nemesis.one_world import torchrun
-from nemesis.one_world.schedule import SCENARIOS, make_world_plan
-from nemesis.plan import Feature, Limitation, Settings
-from nemesis.record import Episode, Event, Record
-from nemesis.results import command_for
+from stress.nemesis import oracle
+from stress.nemesis.__main__ import main
+from stress.nemesis.directory import Directory
+from stress.nemesis.node_loss.job import STEPS_BEFORE_LOSS
+from stress.nemesis.one_world import torchrun
+from stress.nemesis.one_world.schedule import SCENARIOS, make_world_plan
+from stress.nemesis.plan import Feature, Limitation, Settings
+from stress.nemesis.record import Episode, Event, Record
+from stress.nemesis.results import command_for
 
 PLANS = [make_world_plan(seed, Settings()) for seed in range(1, len(SCENARIOS) + 1)]
 REACHED = oracle.REPEATED_BY_DEFAULT_MAX + STEPS_BEFORE_LOSS
@@ -49,7 +49,7 @@ def test_each_mode_gets_every_kind_of_fault_with_three_ranks_or_more_on_several_
 
 
 def test_the_printed_command_repeats_the_seed(capsys):
-    assert command_for(PLANS[1]) == "python -m nemesis --one-world --seed=2"
+    assert command_for(PLANS[1]) == "python -m stress.nemesis --one-world --seed=2"
     assert main(["--one-world", "--seed=2", "--dry-run"]) == 0
     assert capsys.readouterr().out == f"seed 2, 1x3-3n: {PLANS[1].faults[0]}\n"
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import pytest
 
-from nemesis import oracle
-from nemesis.layout import Layout
-from nemesis.plan import Plan
-from nemesis.record import Episode, Event, Exit, Record
+from stress.nemesis import oracle
+from stress.nemesis.layout import Layout
+from stress.nemesis.plan import Plan
+from stress.nemesis.record import Episode, Event, Exit, Record
 
 
 def reference(step):

@@ -1,13 +1,13 @@
-"""The seeds of ``python -m nemesis --overlap``."""
+"""The seeds of ``python -m stress.nemesis --overlap``."""
 
 from __future__ import annotations
 
 import pytest
 
-from nemesis.__main__ import main
-from nemesis.overlap.schedule import make_overlap_plan
-from nemesis.plan import Settings
-from nemesis.results import command_for
+from stress.nemesis.__main__ import main
+from stress.nemesis.overlap.schedule import make_overlap_plan
+from stress.nemesis.plan import Settings
+from stress.nemesis.results import command_for
 
 
 def test_ten_seeds_pair_a_loss_and_a_sigterm_with_every_kind_of_fault():
@@ -18,7 +18,7 @@ def test_ten_seeds_pair_a_loss_and_a_sigterm_with_every_kind_of_fault():
 
 
 def test_the_printed_command_repeats_the_seed(capsys):
-    assert command_for(make_overlap_plan(3, Settings())) == "python -m nemesis --overlap --seed=3"
+    assert command_for(make_overlap_plan(3, Settings())) == "python -m stress.nemesis --overlap --seed=3"
     assert main(["--overlap", "--seed=3", "--dry-run"]) == 0
     assert capsys.readouterr().out == "seed 3, 2x1-2n: outage+lose-other\n"
 

@@ -9,12 +9,12 @@ import shlex
 
 import pytest
 
-from nemesis.__main__ import main
-from nemesis.faults import FAULTS
-from nemesis.layout import LAYOUTS, Layout
-from nemesis.plan import Feature, Settings
-from nemesis.results import command_for
-from nemesis.schedule import CHECKPOINT_SEEDS, conflict, make_checkpoint_plan, make_plan
+from stress.nemesis.__main__ import main
+from stress.nemesis.faults import FAULTS
+from stress.nemesis.layout import LAYOUTS, Layout
+from stress.nemesis.plan import Feature, Settings
+from stress.nemesis.results import command_for
+from stress.nemesis.schedule import CHECKPOINT_SEEDS, conflict, make_checkpoint_plan, make_plan
 
 REGULAR_FAULTS = {name: each for name, each in FAULTS.items() if Feature.BUILT_IN not in each.needs}
 

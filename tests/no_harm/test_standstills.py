@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from nemesis.hosts import host_name
-from nemesis.node_loss.job import lighthouse_host
+from stress.nemesis.hosts import host_name
+from stress.nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sim.clock import VirtualClock
+from stress.sim.clock import VirtualClock
 
 
 def test_callbacks_run_in_order_at_their_scheduled_time() -> None:

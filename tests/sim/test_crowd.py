@@ -8,8 +8,8 @@ from __future__ import annotations
 from random import Random
 
 from procguard.guard.config.loader import LighthouseConfig
-from sim.crowd import DEFAULTS, Crowd, NetworkNoise, check_failed_members_expire, run_with_noise
-from sim.scale import run_with_crashes
+from stress.sim.crowd import DEFAULTS, Crowd, NetworkNoise, check_failed_members_expire, run_with_noise
+from stress.sim.scale import run_with_crashes
 
 
 def test_simulated_heartbeat_and_timeout_settings_equal_the_lighthouse_defaults() -> None:

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 
 from procguard.wire.messages import Divergence
-from sim.fleet import Fleet, run
-from sim.member import TrainerProcess
-from sim.schedule import Fault, Kind, undisturbed
+from stress.sim.fleet import Fleet, run
+from stress.sim.member import TrainerProcess
+from stress.sim.schedule import Fault, Kind, undisturbed
 
 pytestmark = pytest.mark.slow
 

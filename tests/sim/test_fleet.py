@@ -13,9 +13,9 @@ from dataclasses import replace
 
 import pytest
 
-from sim.fleet import Fleet, run
-from sim.many import replay_line
-from sim.schedule import Fault, Kind, Schedule, mass_crash, one_hangs, schedule_of, undisturbed
+from stress.sim.fleet import Fleet, run
+from stress.sim.many import replay_line
+from stress.sim.schedule import Fault, Kind, Schedule, mass_crash, one_hangs, schedule_of, undisturbed
 from tests.harness.process import REPOSITORY
 
 pytestmark = pytest.mark.slow
@@ -119,8 +119,8 @@ def test_killing_and_restarting_the_lighthouse_marks_no_member_as_failed() -> No
 @pytest.mark.release
 def test_same_seed_reproduces_a_run_exactly_across_processes_and_python_hash_seeds() -> None:
     code = """
-from sim.fleet import run
-from sim.schedule import schedule_of
+from stress.sim.fleet import run
+from stress.sim.schedule import schedule_of
 print(*[run(schedule_of(seed)).digest for seed in (3, 5)])
 """
     digests = set()

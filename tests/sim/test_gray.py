@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from sim.fleet import run
-from sim.gray import HARMLESS, GrayKind
-from sim.mutants import run_mutant
-from sim.schedule import undisturbed, with_gray
+from stress.sim.fleet import run
+from stress.sim.gray import HARMLESS, GrayKind
+from stress.sim.mutants import run_mutant
+from stress.sim.schedule import undisturbed, with_gray
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ def test_only_the_faulty_replica_is_quarantined_and_all_replicas_train_afterward
     """A replica that is merely slow, or that gets one bad batch, is not quarantined at all."""
     # A late replica needs a longer run, because its peers commit steps between its three failed steps.
     if gray_kind is GrayKind.LATE:
-        monkeypatch.setattr("sim.fleet.GRAY_COMMITS", 20)
+        monkeypatch.setattr("stress.sim.fleet.GRAY_COMMITS", 20)
     ranks = 2 if gray_kind in (GrayKind.ERROR, GrayKind.CUT) else 1
     schedule = with_gray(
         replace(undisturbed(3), ranks=ranks, length_s=0.0), gray_kind, Random(gray_kind.name)

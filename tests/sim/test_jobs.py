@@ -9,9 +9,9 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from sim.__main__ import main
-from sim.jobs.plan import Fault, JobPlan, Kind, Script, fixed_plan_of, plan_of
-from sim.jobs.run import run_job as run
+from stress.sim.__main__ import main
+from stress.sim.jobs.plan import Fault, JobPlan, Kind, Script, fixed_plan_of, plan_of
+from stress.sim.jobs.run import run_job as run
 
 pytestmark = pytest.mark.slow
 

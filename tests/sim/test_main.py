@@ -1,4 +1,4 @@
-"""The command line of the fault simulator, ``python -m sim``."""
+"""The command line of the fault simulator, ``python -m stress.sim``."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from sim import __main__ as front
-from sim.fleet import Result, run
-from sim.invariants import Violation
-from sim.schedule import schedule_of
+from stress.sim import __main__ as front
+from stress.sim.fleet import Result, run
+from stress.sim.invariants import Violation
+from stress.sim.schedule import schedule_of
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def test_seed_that_violates_an_invariant_is_printed_with_the_command_that_replay
     ran = CliRunner().invoke(front.main, arguments)
     assert ran.exit_code == 1
     assert "seed 4: 1.5000 s: stuck: a waits" in ran.output
-    assert "python -m sim --seed 4 --members 2-3 --trace" in ran.output
+    assert "python -m stress.sim --seed 4 --members 2-3 --trace" in ran.output
     report = json.loads(CliRunner().invoke(front.main, [*arguments, "--json"]).output)
     assert (report["schedules"], report["failed"]) == (2, 1)
     assert report["failures"][0]["replay"].endswith("--seed 4 --members 2-3 --trace")

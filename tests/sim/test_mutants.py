@@ -14,7 +14,7 @@ import textwrap
 
 import pytest
 
-from sim.mutants import MUTANTS, PACKAGE, Mutant, run_mutant
+from stress.sim.mutants import MUTANTS, PACKAGE, Mutant, run_mutant
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from procguard.transport.base import Frame, Subscribed, Unsubscribed
-from sim.clock import VirtualClock
-from sim.network import DOWN, UP, LighthouseEnd, MemberEnd, Network, Path
+from stress.sim.clock import VirtualClock
+from stress.sim.network import DOWN, UP, LighthouseEnd, MemberEnd, Network, Path
 
 DELAY_S = 0.01
 

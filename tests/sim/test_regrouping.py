@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from sim.jobs.plan import Fault, HostKind, JobPlan, Script, Start, shrinking_plan_of
-from sim.jobs.run import run_job
+from stress.sim.jobs.plan import Fault, HostKind, JobPlan, Script, Start, shrinking_plan_of
+from stress.sim.jobs.run import run_job
 
 pytestmark = pytest.mark.slow
 

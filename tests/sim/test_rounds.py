@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from sim.rounds import Rounds
+from stress.sim.rounds import Rounds
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from sim.schedule import Kind, schedule_of
+from stress.sim.schedule import Kind, schedule_of
 
 SEEDS = range(1, 400)
 

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from procguard.lighthouse.outcome.launch import MAIN_SILENCE_S
-from sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, overlapping_plan_of, plan_of
-from sim.jobs.run import run_job
+from stress.sim.jobs.plan import Fault, HostKind, JobPlan, Kind, Script, Start, overlapping_plan_of, plan_of
+from stress.sim.jobs.run import run_job
 
 
 def trace_of(start, *faults, seed=1, **options):

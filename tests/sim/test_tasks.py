@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from sim.clock import VirtualClock
-from sim.tasks import OsProcess, Task, TaskWorker
+from stress.sim.clock import VirtualClock
+from stress.sim.tasks import OsProcess, Task, TaskWorker
 
 
 class RecordingProcess:

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from nemesis.bucket import azurite, minio
+from stress.nemesis.bucket import azurite, minio
 
 
 @pytest.fixture(scope="session")

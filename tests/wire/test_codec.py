@@ -18,7 +18,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from fuzz.schema import INT_MAX, is_message
 from procguard.adapters.torchft.messages import MANAGER
 from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
@@ -71,6 +70,7 @@ from procguard.wire.snapshot_messages import (
     RunView,
     SnapshotRequest,
 )
+from stress.fuzz.schema import INT_MAX, is_message
 
 ITEMS_MAX = 3
 HEARTBEAT = Heartbeat(bytes(range(16)), Incarnation(1, 2), True, False, Phase.COMPUTE, 4, 5)

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from nemesis import network
+from stress.nemesis import network
 from tests.harness.job import Job
 from tests.harness.ports import master_port
 from tests.harness.process import REPOSITORY

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from nemesis.hosts import host_name
-from nemesis.network import address
 from procguard.lighthouse.lease import read_lease
 from procguard.system.signals import PREEMPTION_SIGNALS
+from stress.nemesis.hosts import host_name
+from stress.nemesis.network import address
 from tests.harness.job import TORCHRUN
 from tests.harness.ports import reserve_ports
 from tests.harness.process import send_to_all

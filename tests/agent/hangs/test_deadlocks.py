@@ -8,10 +8,10 @@ from contextlib import closing, suppress
 
 import pytest
 
-from nemesis.hosts import host_name
-from nemesis.node_loss.job import lighthouse_host
 from procguard.agent.hangs.links import LinkProbe
 from procguard.system.network.connections import Connection, connections_of
+from stress.nemesis.hosts import host_name
+from stress.nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
 
 

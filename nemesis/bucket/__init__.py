@@ -1,1 +1,0 @@
-"""Runs jobs whose checkpoint directory is in MinIO: ``python -m nemesis --bucket``."""

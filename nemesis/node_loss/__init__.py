@@ -1,1 +1,0 @@
-"""Loses whole nodes of a job: ``python -m nemesis --nodes``."""

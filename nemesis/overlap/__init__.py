@@ -1,1 +1,0 @@
-"""Starts a second fault within two seconds of the first: ``python -m nemesis --overlap``."""

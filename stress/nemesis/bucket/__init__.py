@@ -1,0 +1,1 @@
+"""Runs jobs whose checkpoint directory is in MinIO: ``python -m stress.nemesis --bucket``."""

@@ -1,0 +1,1 @@
+"""Loses whole nodes of a job: ``python -m stress.nemesis --nodes``."""

@@ -1,0 +1,1 @@
+"""Starts a second fault within two seconds of the first: ``python -m stress.nemesis --overlap``."""
