@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs one worker on this machine for a manager on another (docs/guides/remote-workers.md):
+# Runs one worker on this machine for a manager on another (docs/guides/guard.md):
 #
 #   ./start_worker.sh --worker-id worker1 --manager-url http://manager-host:5000 --command "python train.py"
 #

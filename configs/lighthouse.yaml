@@ -79,7 +79,7 @@ webhook_url: null
 # directory.
 state_dir: null
 
-# TCP port for the dashboard and HTTP API (docs/reference/http-api.md). Requires pip install '.[web]'.
+# TCP port for the dashboard and HTTP API (docs/reference/guard.md). Requires pip install '.[web]'.
 # Default 0: disabled.
 http_port: 0
 

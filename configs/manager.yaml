@@ -3,7 +3,7 @@
 #   ./start_manager.sh
 #   ./start_worker.sh --worker-id worker1 --command "python train.py"        # in another shell
 #
-# The dashboard is at http://localhost:5000. See docs/guides/remote-workers.md for access from other machines,
+# The dashboard is at http://localhost:5000. See docs/guides/guard.md for access from other machines,
 # and configs/procguard_config.yaml for all settings.
 
 workers: []

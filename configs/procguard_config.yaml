@@ -189,7 +189,7 @@ logging:
   # text.
   format: text
 
-# --- HTTP API and dashboard (docs/reference/http-api.md; requires pip install '.[web]') ---
+# --- HTTP API and dashboard (docs/reference/guard.md; requires pip install '.[web]') ---
 
 web:
   # Serve the API and dashboard, and accept remote workers. --web and start_manager.sh override this. Default

@@ -1,4 +1,4 @@
-"""Runs the scripts of docs/guides/guard-from-python.md, which use the guard as a Python library.
+"""Runs the scripts of docs/guides/guard.md, which use the guard as a Python library.
 
 The guard is ProcGuard's supervisor of worker processes. A task is a named work item that is assigned to a
 worker.
@@ -13,7 +13,9 @@ from procguard.core import StateManager
 from tests.docs.pages import code_blocks
 from tests.harness.waiting import LONG_DEADLINE_S
 
-GUARD_SCRIPT, COMPONENTS_SCRIPT = code_blocks("docs/guides/guard-from-python.md", "python")
+GUARD_SCRIPT, COMPONENTS_SCRIPT = (
+    block for block in code_blocks("docs/guides/guard.md", "python") if "from procguard" in block
+)
 
 
 def run(script, directory):

@@ -1,4 +1,4 @@
-"""The commands and startup scripts that docs/guides/remote-workers.md describes.
+"""The commands and startup scripts that docs/guides/guard.md describes.
 
 The guard is ProcGuard's process supervisor. The agent (``procguard-worker``) runs one worker on behalf of a
 guard, and connects to it over HTTP. The ``clone`` fixture is a temporary copy of the repository's scripts and
@@ -26,7 +26,7 @@ from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY
 from tests.harness.waiting import DEADLINE_S, until
 
-PAGE = REPOSITORY / "docs" / "guides" / "remote-workers.md"
+PAGE = REPOSITORY / "docs" / "guides" / "guard.md"
 TRAIN = """
 import os, sys, time
 print("epochs", *sys.argv[1:], os.environ.get("COLOR", ""), os.getcwd(), flush=True)
@@ -117,7 +117,7 @@ def clone(tmp_path: Path) -> Iterator[Clone]:
 
 def commands_by_section(page: str) -> dict[str, list[str]]:
     """Return the shell commands of each section, in order."""
-    sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.DOTALL | re.MULTILINE))
+    sections = dict(re.findall(r"^###? (.*?)\n(.*?)(?=^###? |\Z)", page, re.DOTALL | re.MULTILINE))
     return {
         title: [
             line for block in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) for line in block.splitlines()
