@@ -22,7 +22,7 @@ def record_output() -> None:
     output = subprocess.check_output(command, cwd=REPOSITORY, text=True)
     print(output, end="")
     for page in ("README.md", "README.zh-CN.md"):
-        (previous,) = code_blocks(page, "text")
+        (previous,) = (block for block in code_blocks(page, "text") if "finetune.py" in block)
         (REPOSITORY / page).write_text(text_of(page).replace(previous, output), encoding="utf-8")
 
 

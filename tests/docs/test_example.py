@@ -27,7 +27,7 @@ def test_the_killed_job_resumes_ends_with_the_weights_of_torchrun_and_prints_the
     plain, killed = (path.read_bytes() for path in tmp_path.glob("build/example/*/*/model.safetensors"))
     is_identical = plain == killed  # keeps pytest from printing the difference of 90 MB
     assert is_identical
-    (documented,) = code_blocks("README.md", "text")
+    (documented,) = (block for block in code_blocks("README.md", "text") if "finetune.py" in block)
     commands = [line for line in documented.splitlines() if line.endswith("finetune.py")]
     for phrase in (*commands, "was killed by SIGKILL", "Resumed from step", "The weights are identical"):
         assert phrase in documented and phrase in example.output

@@ -33,7 +33,9 @@ def test_the_yaml_example_in_the_process_supervisor_guide_loads_with_its_two_wor
     assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
 
 
-@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md", "examples/ddp_proactive/README.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "README.zh-CN.md", "examples/README.md", "examples/ddp_proactive/README.md"]
+)
 def test_relative_links_in_the_readmes_point_to_existing_files(page):
     targets = re.findall(r"\]\((?!http)([^)#]+)", text_of(page))
     assert targets
@@ -60,3 +62,9 @@ def test_english_and_chinese_readmes_have_the_same_sections_and_links():
 def test_the_table_of_modes_has_the_tutorials_and_the_commands_of_the_readme(page):
     row = r"(?m)^\| \[.*getting-started/([\w-]+)\.md\).*`(procguard-run [^`]+)`"
     assert re.findall(row, text_of(page)) == re.findall(row, text_of("README.md")) != []
+
+
+def test_the_index_of_the_examples_links_every_script_and_directory():
+    entries = {path.name for path in (REPOSITORY / "examples").glob("[a-z]*")}
+    linked = re.findall(r"\]\(([\w.]+)", text_of("examples/README.md"))
+    assert entries - set(linked) == set()

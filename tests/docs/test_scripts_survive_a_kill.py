@@ -124,6 +124,7 @@ def test_every_script_in_the_examples_directory_has_a_test_case():
         "guarded_worker.py",
         "finetune_with_trl.py",
         "finetune.py",
+        "train_with_checkpointer.py",
         "compare_with_torchrun.py",
     }
     assert found == {*EXAMPLES, *tested_separately}
