@@ -323,7 +323,7 @@ class TrainerSettings:
     is_elastic: bool | None = _variable("PROCGUARD_ELASTIC", parse_flag)
     """Whether the number of nodes may change while the job runs."""
     seed_micro_batches: bool | None = _variable("PROCGUARD_SEED_MICRO_BATCHES", parse_flag)
-    """The default of that option in ``auto_prepare``."""
+    """The default of the ``seed_micro_batches`` argument of ``auto_prepare``."""
     checkpoint_every: int | timedelta | None = _variable(
         "PROCGUARD_CHECKPOINT_EVERY", parse_steps_or_duration
     )

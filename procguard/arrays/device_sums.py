@@ -17,13 +17,15 @@ WEIGHTED_BYTES_MAX = 32 << 20
 
 
 def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int, weights: bytes = b"") -> list[bytes]:
-    """Return what ``row_and_column_sums`` would return for each tensor's memory."""
+    """Return what ``sums.row_and_column_sums`` would return for each tensor's memory."""
     with torch.no_grad():
-        copies = {}
+        weights_by_device = {}
         if weights:
             on_host = torch.frombuffer(bytearray(weights), dtype=torch.int64).view(2, -1)
-            copies = {device: on_host.to(device) for device in {tensor.device for tensor in tensors}}
-        parts = [_tensor_sums(tensor, row_bytes, copies.get(tensor.device)) for tensor in tensors]
+            weights_by_device = {
+                device: on_host.to(device) for device in {tensor.device for tensor in tensors}
+            }
+        parts = [_tensor_sums(tensor, row_bytes, weights_by_device.get(tensor.device)) for tensor in tensors]
         home = tensors[0].device  # the tensors may be on several devices
         together = torch.cat([part.to(home) for part in parts]).cpu().numpy().tobytes()
     sums = []
@@ -35,6 +37,7 @@ def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int, weights: bytes 
 
 
 def _tensor_sums(tensor: torch.Tensor, row_bytes: int, weights: torch.Tensor | None) -> torch.Tensor:
+    """Return one tensor's sums as bytes on its device. ``weights`` has the two rows of ``sums.WEIGHTS``."""
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8)
     rows = len(flat) // row_bytes
     tail = flat[rows * row_bytes :]

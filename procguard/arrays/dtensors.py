@@ -7,6 +7,7 @@ from typing import Any
 
 
 def dtensor_module() -> Any:
+    """Return the module that defines ``DTensor``, or None if it has not been imported."""
     return sys.modules.get(
         "torch.distributed.tensor" if _has_public_dtensor_api() else "torch.distributed._tensor"
     )

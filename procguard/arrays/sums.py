@@ -4,6 +4,8 @@ The memory is viewed as a matrix of 64-bit words with ``ROW_BYTES`` per row, and
 Plain row and column sums are equal for many block masks and permutations. A *weighted* row sum gives each
 word and its upper half a pseudorandom weight. Whatever the change to a row, only one choice of weights in
 2**33 would miss it. Without the upper halves, changes to the highest bits would overflow and cancel.
+
+These sums are the input of the checksums with which replicas compare their state.
 """
 
 from __future__ import annotations
@@ -28,19 +30,18 @@ def row_and_column_sums(memory: memoryview, weights: bytes = b"") -> bytes:
         return tail
     numpy = sys.modules["numpy"]  # already imported if an array exists
     words = numpy.frombuffer(memory, "<i8", rows * ROW_BYTES // 8).reshape(rows, -1)
-    of_rows = numpy.empty(rows, "<i8")
-    of_columns = numpy.zeros(words.shape[1], "<i8")
+    row_sums = numpy.empty(rows, "<i8")
+    column_sums = numpy.zeros(words.shape[1], "<i8")
     weighted = numpy.zeros(rows if weights else 0, "<i8")
     halves = numpy.empty_like(words[:BLOCK_ROWS])
-    of_words, of_halves = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)
+    word_weights, half_weights = numpy.frombuffer(weights, "<i8").reshape(2, len(weights) // 16)
     for start in range(0, rows, BLOCK_ROWS):
-        piece = words[start : start + BLOCK_ROWS]
+        block = words[start : start + BLOCK_ROWS]
         if weights:  # first, so that the multiplications overlap with the wait for memory
-            its_sums = weighted[start : start + BLOCK_ROWS]
-            its_sums += numpy.einsum("ij,j->i", piece, of_words)
-            its_sums += numpy.einsum(
-                "ij,j->i", numpy.right_shift(piece, HALF_BITS, out=halves[: len(piece)]), of_halves
-            )
-        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
-        of_columns += numpy.add.reduce(piece, axis=0)
-    return b"".join((weighted.tobytes(), of_rows.tobytes(), of_columns.tobytes(), tail))
+            block_sums = weighted[start : start + BLOCK_ROWS]
+            block_sums += numpy.einsum("ij,j->i", block, word_weights)
+            upper_halves = numpy.right_shift(block, HALF_BITS, out=halves[: len(block)])
+            block_sums += numpy.einsum("ij,j->i", upper_halves, half_weights)
+        numpy.add.reduce(block, axis=1, out=row_sums[start : start + BLOCK_ROWS])
+        column_sums += numpy.add.reduce(block, axis=0)
+    return b"".join((weighted.tobytes(), row_sums.tobytes(), column_sums.tobytes(), tail))

@@ -20,6 +20,8 @@ def after_import(name: str, patch: Callable[[Any], None]) -> None:
 
 
 class _Finder:
+    """An import hook that lets the other finders locate one module, and wraps its loader to patch it."""
+
     def __init__(self, name: str, patch: Callable[[Any], None]) -> None:
         self._name = name
         self._patch = patch

@@ -23,6 +23,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from math import inf
+from typing import NamedTuple
 
 from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write
 
@@ -32,6 +33,11 @@ WAIT_S_MAX = 3600.0
 CLOSE_TIMEOUT_S = 5.0
 
 Call = Callable[[], None]
+
+
+class _Timer(NamedTuple):
+    deadline: float
+    call: Call
 
 
 class EventLoop:
@@ -44,7 +50,7 @@ class EventLoop:
         self._wake_fd = eventfd()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._readers: dict[int, Call] = {}
-        self._timers: dict[Hashable, tuple[float, Call]] = {}
+        self._timers: dict[Hashable, _Timer] = {}
         self._calls: deque[Call] = deque()
         self._closing = False
         self._lock = threading.Lock()
@@ -118,7 +124,7 @@ class EventLoop:
         Pass ``inf`` to cancel.
         """
         if deadline < inf:
-            self._timers[key] = (deadline, call)
+            self._timers[key] = _Timer(deadline, call)
         else:
             self._timers.pop(key, None)
 
@@ -133,7 +139,7 @@ class EventLoop:
 
     def _turn(self) -> None:
         now = self._clock()
-        next_due = min((deadline for deadline, _ in self._timers.values()), default=inf)
+        next_due = min((timer.deadline for timer in self._timers.values()), default=inf)
         ready = self._poll.poll(max(0.0, min(next_due - now, WAIT_S_MAX)))
         for fd, _ in ready:
             if fd != self._wake_fd and (call := self._readers.get(fd)):
@@ -141,12 +147,11 @@ class EventLoop:
         for call in self._take_calls():
             self._run_one(call)
         now = self._clock()
-        for key, due in list(self._timers.items()):
-            if (
-                due[0] <= now and self._timers.get(key) is due
-            ):  # skip a timer that an earlier callback replaced
+        for key, timer in list(self._timers.items()):
+            # An earlier callback of this turn may have replaced or canceled the timer.
+            if timer.deadline <= now and self._timers.get(key) is timer:
                 del self._timers[key]
-                self._run_one(due[1])
+                self._run_one(timer.call)
         self._run_one(self._end_of_turn)
 
     def _take_calls(self) -> list[Call]:

@@ -77,6 +77,7 @@ def own_descriptor(path: str | Path) -> int | None:
 
 
 def _descriptor_link(path: str | Path) -> re.Match[str] | None:
+    """Follow symlinks until the path has a form such as ``/proc/PID/fd/N``, and return that match."""
     name = os.fspath(path)
     with suppress(OSError):
         for _ in range(_SYMLINKS_MAX):

@@ -44,25 +44,26 @@ def once_per_console(record: logging.LogRecord) -> bool:
 
     A rank that repeats its own warning, for example after a restart, reports a new event. Only the first line
     is compared, without its durations.
+
+    The processes share one file per warning, to which each appends its name whenever it logs that warning. A
+    process prints the warning if it has now logged it more often than any other.
     """
     group = log_prefix.get()
-    directory = (group or NARRATED.read(os.environ)) and LAUNCH_DIRECTORY.read(os.environ)
-    if (
-        not directory
-        or record.levelno != logging.WARNING
-        or os.environ.get("LOGLEVEL", "").upper() == "DEBUG"
-    ):
+    shares_console = group or NARRATED.read(os.environ)
+    directory = LAUNCH_DIRECTORY.read(os.environ) if shares_console else None
+    is_debugging = os.environ.get("LOGLEVEL", "").upper() == "DEBUG"
+    if not directory or record.levelno != logging.WARNING or is_debugging:
         return True
     text = re.sub(r"(\d+ min )?[\d.]+ m?s\b", "", record.getMessage().partition("\n")[0])
     path = Path(str(directory), f"{sha256(ascii(text).encode()).hexdigest()[:16]}.warning")
-    own = (group or f"{os.environ.get('REPLICA_GROUP_ID')}/{os.environ.get('RANK')}").encode()
+    own_name = (group or f"{os.environ.get('REPLICA_GROUP_ID')}/{os.environ.get('RANK')}").encode()
     with contextlib.suppress(OSError):
         if group or stat.S_ISFIFO(os.fstat(2).st_mode):  # a rank's own log file stays complete
             # Appends order the ranks without a lock, which a suspended rank could hold indefinitely.
             with path.open("ab", buffering=0) as file:
-                file.write(own + b"\n")
+                file.write(own_name + b"\n")
                 counts = Counter(path.read_bytes()[: file.tell()].splitlines())
-            return counts.pop(own, 1) > max(counts.values(), default=0)
+            return counts.pop(own_name, 1) > max(counts.values(), default=0)
     return True
 
 
@@ -119,7 +120,10 @@ def _line_start(fd: int) -> bytes:
 
 
 class LineWriter(logging.Handler):
-    """Queues lines without blocking, and writes them to a descriptor from a background thread."""
+    """Queues lines without blocking, and writes them to a descriptor from a background thread.
+
+    ``log_output`` describes the arguments.
+    """
 
     def __init__(self, fd: int, path: str | None = None, *, shared_after: int | None = None) -> None:
         super().__init__()
@@ -184,8 +188,8 @@ def log_output(
         shared_after: The number of lines after which workers may leave a progress bar on ``fd``.
     """
     writer = LineWriter(fd, path, shared_after=shared_after)
-    own = {"text": TextLines, "json": JsonLines}
-    writer.setFormatter(own[style]() if style in own else FormattedLines(style))
+    formatters = {"text": TextLines, "json": JsonLines}
+    writer.setFormatter(formatters[style]() if style in formatters else FormattedLines(style))
     root = logging.getLogger("procguard")
     previous_level = root.level
     root.addHandler(writer)

@@ -24,7 +24,8 @@ def raise_limit(wanted: int) -> int:
     if soft < wanted:
         with suppress(ValueError, OSError):  # macOS reports some finite limits as unlimited
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            _original_limit[:] = _original_limit or [soft]
+            if not _original_limit:
+                _original_limit.append(soft)
             return wanted
     return soft
 

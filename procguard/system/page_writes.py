@@ -3,6 +3,8 @@
 A userfaultfd in asynchronous mode write-protects the pages. The kernel lifts the protection on the first
 write, without a signal or a handler, and ``PAGEMAP_SCAN`` reports which pages still have it. This covers all
 writes through this process's page tables, including those of system calls. It does not cover DMA.
+
+Snapshots use it to prove that a frozen weight in host memory is unchanged, without reading the weight.
 """
 
 from __future__ import annotations
@@ -87,8 +89,8 @@ class PageWrites:
         """
         if not self._close.alive:
             return False
-        start = span[0]
-        length = span[1] - span[0]
+        start, end = span
+        length = end - start
         try:
             if self._scan(span, without=_FILE, any_of=_PRESENT) != [span]:
                 return False
@@ -106,11 +108,12 @@ class PageWrites:
         """Return for each span whether it is certain that nothing has written to it since ``watch``."""
         if not spans or not self._close.alive:
             return [False] * len(spans)
-        whole = min(spans)[0], max(end for _, end in spans)
+        whole = min(start for start, _ in spans), max(end for _, end in spans)
         try:
             clean = self._scan(whole, required=_TRACKED, without=_WRITTEN, any_of=_PRESENT | _SWAPPED)
         except OSError:
             clean = []
+        # A span is unwritten if the last clean run that starts at or before it also covers its end.
         starts = [start for start, _ in clean]
         ends = [0, *(end for _, end in clean)]
         return [end <= ends[bisect_right(starts, start)] for start, end in spans]
@@ -124,13 +127,18 @@ class PageWrites:
         position, end = span
         output = ctypes.addressof(self._regions), _REGIONS_PER_SCAN, 0
         while position < end:
+            # ``struct pm_scan_arg`` ends with the inverted, required, any-of and returned categories.
             categories = without, required | without, any_of, 0
             request = bytearray(_SCAN.pack(_SCAN.size, 0, position, end, 0, *output, *categories))
             count = fcntl.ioctl(self._pagemap, _PAGEMAP_SCAN, request)
             fields = self._regions[: _REGION_FIELDS * count]
             for first, last in zip(fields[::_REGION_FIELDS], fields[1::_REGION_FIELDS], strict=True):
-                found.append((found.pop()[0] if found and found[-1][1] == first else first, last))
+                if found and position == first:  # this region continues the previous run
+                    run_start, _ = found.pop()
+                else:
+                    run_start = first
+                found.append((run_start, last))
+                position = last
             if count < _REGIONS_PER_SCAN:
                 break
-            position = found[-1][1]
         return found

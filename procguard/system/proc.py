@@ -26,9 +26,14 @@ PF_EXITING = 0x4
 """This task flag is set when exit begins, before robust mutexes are released (linux/sched.h)."""
 
 _FIRST_FIELD = 3  # the first field after the command name, which may contain spaces and parentheses
-_PARENT, _SESSION, _FLAGS, _THREADS, _START_TIME, _RSS, _START_CODE, _EXIT_STATUS = (
-    number - _FIRST_FIELD for number in (4, 6, 9, 20, 22, 24, 26, 52)
-)
+_PARENT = 4 - _FIRST_FIELD
+_SESSION = 6 - _FIRST_FIELD
+_FLAGS = 9 - _FIRST_FIELD
+_THREADS = 20 - _FIRST_FIELD
+_START_TIME = 22 - _FIRST_FIELD
+_RSS = 24 - _FIRST_FIELD
+_START_CODE = 26 - _FIRST_FIELD
+_EXIT_STATUS = 52 - _FIRST_FIELD
 _CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # utime, stime, cutime, cstime
 _START_CODE_HIDDEN = b"1"
 _STAT_BYTES_MAX = 1024
@@ -308,5 +313,5 @@ def reaped_exit_status(pidfd: int) -> int | None:
         fcntl.ioctl(pidfd, _PIDFD_GET_INFO, request)
     except OSError:
         return None
-    answer = _PIDFD_INFO.unpack(request)
-    return int(answer[-1]) if answer[0] & _PIDFD_INFO_EXIT else None
+    valid_fields, *_, exit_status = _PIDFD_INFO.unpack(request)
+    return int(exit_status) if valid_fields & _PIDFD_INFO_EXIT else None

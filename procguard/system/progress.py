@@ -66,7 +66,8 @@ class Watchdog:
     def step(self, signal: Signal, now: float, rank: Hashable = None) -> None:
         if signal is Signal.PROGRESS or signal is Signal.ARM:
             self._idle_since = max(self._idle_since, now)
-            self.is_armed |= signal is Signal.ARM
+            if signal is Signal.ARM:
+                self.is_armed = True
         elif signal is Signal.DISARM:
             self.is_armed = False
         else:
@@ -74,9 +75,9 @@ class Watchdog:
                 self._idle_since = max(self._idle_since, now)
             if not self.is_waiting:
                 self._waiting_since = now
-            (self._ranks.discard if signal is Signal.LEAVE else self._ranks.add)(rank)
-            (self._waiting.add if signal is Signal.WAIT else self._waiting.discard)(rank)
-            (self._paused.add if signal is Signal.PAUSE else self._paused.discard)(rank)
+            _set_membership(self._ranks, rank, is_member=signal is not Signal.LEAVE)
+            _set_membership(self._waiting, rank, is_member=signal is Signal.WAIT)
+            _set_membership(self._paused, rank, is_member=signal is Signal.PAUSE)
 
     def skip(self, seconds: float, now: float) -> None:
         """Exclude ``seconds`` from the idle time, for a period in which progress could not be observed."""
@@ -102,6 +103,13 @@ class Watchdog:
     def deadline(self, timeout_s: float) -> float | None:
         """Return when the timeout expires, or None while the watchdog is disarmed or suspended."""
         return self._idle_since + timeout_s if self.is_armed and not self.is_suspended else None
+
+
+def _set_membership(ranks: set[Hashable], rank: Hashable, *, is_member: bool) -> None:
+    if is_member:
+        ranks.add(rank)
+    else:
+        ranks.discard(rank)
 
 
 class StepTimeEstimator:
@@ -145,10 +153,11 @@ class StepTimeEstimator:
             self._sample_steps = 0
 
     def _add_sample(self, step_s: float) -> None:
+        """Record a step time, and find the longest gap that has occurred twice and is not overdue."""
         self._step_times.append(step_s)
         self._longest_recurring_gap_s = 0.0
-        for (first, first_s), (second, second_s) in combinations(self._long_gaps, 2):
-            if self.observed_s - second <= PERIODS_MISSED_MAX * (second - first):
+        for (first_end, first_s), (second_end, second_s) in combinations(self._long_gaps, 2):
+            if self.observed_s - second_end <= PERIODS_MISSED_MAX * (second_end - first_end):
                 self._longest_recurring_gap_s = max(self._longest_recurring_gap_s, min(first_s, second_s))
 
     @property

@@ -62,13 +62,15 @@ def parse_traceback(text: str) -> Stack:
 
 def parse_dump(text: str) -> dict[int, Stack]:
     """Return the stacks in a ``faulthandler`` dump by thread ID (0 if unnamed). The main thread is last."""
-    _, *parts = _THREAD.split(_ESCAPE.sub(lambda escape: chr(int(escape[0][2:], 16)), text))
+    unescaped = _ESCAPE.sub(lambda escape: chr(int(escape[0][2:], 16)), text)
+    _, *parts = _THREAD.split(unescaped)  # thread IDs alternate with their frames, innermost first
     return {
-        int(parts[at] or "0", 16): _truncate(parse_traceback(parts[at + 1])[::-1])
-        for at in range(0, len(parts), 2)
+        int(thread_id or "0", 16): _truncate(parse_traceback(frames)[::-1])
+        for thread_id, frames in zip(parts[::2], parts[1::2], strict=True)
     }
 
 
 def _truncate(stack: Stack) -> Stack:
-    stack = [frame for frame in stack if not frame[0].startswith("<frozen ")]
+    """Drop the frames of frozen modules, such as importlib, and the middle of a deep stack."""
+    stack = [(file, line, function) for file, line, function in stack if not file.startswith("<frozen ")]
     return stack[:OUTER_FRAMES_MAX] + stack[OUTER_FRAMES_MAX:][-INNER_FRAMES_MAX:]

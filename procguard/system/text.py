@@ -60,7 +60,8 @@ def display_width(text: str) -> int:
         return len(text)
     from unicodedata import category, east_asian_width  # imported lazily, because most text is ASCII
 
-    return sum(1 + (east_asian_width(c) in ("W", "F")) for c in text if category(c) not in ("Mn", "Me"))
+    spacing = (character for character in text if category(character) not in ("Mn", "Me"))
+    return sum(2 if east_asian_width(character) in ("W", "F") else 1 for character in spacing)
 
 
 def truncate(text: str, width: int) -> str:

@@ -99,7 +99,10 @@ def _default_gloo_address(interfaces: Interfaces) -> str:
 
 
 def _listens_on(address: str) -> bool:
-    """A Gloo group does not reveal its address, but keeps listening on it."""
+    """Return whether this process has a TCP socket that listens on ``address``.
+
+    A Gloo group does not reveal its address, but keeps listening on it.
+    """
     import psutil  # slow to import, and rarely needed
 
     process = psutil.Process()
@@ -148,14 +151,24 @@ def choose_address(interfaces: Interfaces, configured: str, named: Sequence[str]
         if addresses := interfaces.get(name.strip()):
             return addresses[0]
     local = [address for addresses in interfaces.values() for address in addresses]
-    rows = [row for row in map(str.split, routes.splitlines()) if len(row) > 7]
-    defaults = sorted((int(row[6]), row[0]) for row in rows if row[1] == row[7] == "00000000")
+
     candidates = [
         *(address for address in named if address in local),
-        *(address for _, name in defaults for address in interfaces.get(name, ())),
-        *sorted(local, key=lambda address: ":" in address),
+        *(address for name in _default_route_interfaces(routes) for address in interfaces.get(name, ())),
+        *sorted(local, key=lambda address: ":" in address),  # IPv4 first
     ]
     return next((address for address in candidates if not is_loopback(address)), LOOPBACK)
+
+
+def _default_route_interfaces(routes: str) -> list[str]:
+    """Return the interfaces that have a default route in ``/proc/net/route``, lowest metric first."""
+    defaults = []
+    for row in map(str.split, routes.splitlines()):
+        if len(row) >= 8:
+            interface, destination, _, _, _, _, metric, mask = row[:8]
+            if destination == mask == "00000000":
+                defaults.append((int(metric), interface))
+    return [interface for _, interface in sorted(defaults)]
 
 
 def _external_address() -> str:

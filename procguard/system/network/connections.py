@@ -1,4 +1,7 @@
-"""Reads the state of another process's TCP sockets from ``/proc``."""
+"""Reads the state of another process's TCP sockets from ``/proc``.
+
+The launcher's hang diagnosis uses it to tell a broken link from a peer that has merely stopped sending.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ def _parse(table: str, files: Collection[str]) -> Iterator[Connection]:
 
 
 def _address(field: str) -> str:
-    """The kernel prints an address as 32-bit words in the host's byte order."""
+    """Decode an address, which the kernel prints as 32-bit words in the host's byte order."""
     digits = field.partition(":")[0]
     words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
     address = ip_address(struct.pack(f"={len(words)}I", *words))

@@ -1,4 +1,4 @@
-"""An HTTP health check for the agent: 200 while it makes progress, and 503 otherwise."""
+"""An HTTP health check for ``procguard-run``: 200 while it makes progress, and 503 otherwise."""
 
 from __future__ import annotations
 
@@ -53,9 +53,8 @@ def report_healthy(environment: Mapping[str, str]) -> AbstractContextManager[obj
 
     This keeps a scheduler from killing a node that is waiting for the other nodes.
     """
-    return (
-        closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(PORT_ENV_VAR)) else nullcontext()
-    )
+    port = environment.get(PORT_ENV_VAR)
+    return closing(HealthPort(port, lambda: 0.0)) if port else nullcontext()
 
 
 class _Server(ThreadingHTTPServer):

@@ -46,8 +46,9 @@ def select_address(names: str, interfaces: Interfaces, current: str) -> str | No
         for pattern in patterns
     ]
     if excludes:
-        matches = [
-            [name for name in interfaces if name != "lo" and not any(name in match for match in matches)]
-        ]
-    addresses = [address for name in next(filter(None, matches), []) for address in interfaces[name]]
+        excluded = {"lo"}.union(*matches)
+        selected = [name for name in interfaces if name not in excluded]
+    else:
+        selected = next((match for match in matches if match), [])
+    addresses = [address for name in selected for address in interfaces[name]]
     return current if current in addresses else next(iter(addresses), None)
