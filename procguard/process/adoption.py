@@ -40,7 +40,7 @@ class Survivors:
             book.remove(worker_id)
             del records[worker_id]
         keys_without_pid = {
-            workers[name].key for name, one in records.items() if one.pid is None and name in workers
+            workers[name].key for name, record in records.items() if record.pid is None and name in workers
         }
         deadline = time.monotonic() + PID_SEARCH_TIMEOUT_S
         while True:

@@ -1,4 +1,7 @@
-"""Runs the subprocesses of node checks, none of which may block the agent."""
+"""Runs the subprocesses of node checks, with which ``procguard-run`` tests its hardware.
+
+A check can hang in a faulty driver, so every wait has a timeout.
+"""
 
 from __future__ import annotations
 

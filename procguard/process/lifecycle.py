@@ -187,6 +187,8 @@ Effect = (
 
 
 class Lifecycle:
+    """The state machine of one worker. Call ``step`` for each event, and with a ``Tick`` when due."""
+
     def __init__(self, stop_timeout_s: float) -> None:
         self.stop_timeout_s = stop_timeout_s
         self.stage = Stage.IDLE

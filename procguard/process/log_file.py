@@ -111,7 +111,9 @@ class LogFile:
             size = size_of(self.path)
             wanted = max(0, min(bytes_max, size - self._run_start))
             last = _last_bytes(self.path, min(wanted, size))
-            return _last_bytes(backup(self.path, 1), wanted - len(last)) + last if wanted > size else last
+            if wanted > size:  # the run began before the last rotation
+                return _last_bytes(backup(self.path, 1), wanted - len(last)) + last
+            return last
         finally:
             self._lock.release()
 
@@ -144,10 +146,10 @@ class LogFile:
         with self._lock, opened(self.path, os.O_RDWR) as source:
             self._refresh_position()
             size = os.fstat(source).st_size
-            whole = (size - 1) // BLOCK_BYTES * BLOCK_BYTES
-            if keep and whole > 0:
+            whole_block_bytes = (size - 1) // BLOCK_BYTES * BLOCK_BYTES
+            if keep and whole_block_bytes > 0:
                 with opened(self._temp_backup_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
-                    copy(source, target, 0, whole)
+                    copy(source, target, 0, whole_block_bytes)
                 self._write_marker(source)
                 self._cut_with_backup(source)
                 with contextlib.suppress(OSError):  # if renaming the backup fails, ``reconcile`` retries
@@ -176,7 +178,7 @@ class LogFile:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     def _refresh_position(self, *, is_final: bool = False) -> Position:
-        """Implements ``reconcile``. Pass ``is_final`` when the worker has exited."""
+        """Update the position from the files, and return it. Pass ``is_final`` when the worker has exited."""
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
@@ -217,6 +219,7 @@ class LogFile:
             self._save_position(Position(self._position.start, self._position.start))
 
     def _finish_cut(self, source: int) -> None:
+        """Complete an interrupted cut. If the marker is gone, only the position remains to be saved."""
         position = self._position
         assert position is not None
         mark = position.mark.encode()

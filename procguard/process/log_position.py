@@ -97,6 +97,7 @@ def read_part(path: Path, position: Position, offset: int | None, bytes_max: int
     end = position.start + size_of(path)
     wanted = end - bytes_max if offset is None else offset
     wanted = min(max(wanted, position.kept_from), end)
+    # Go back to the backup that holds the wanted offset, and then read forward from there.
     number = 0
     begin = position.start
     while wanted < begin:

@@ -22,9 +22,10 @@ class OomWatch:
     """
 
     def __init__(self, files: Sequence[Path] | None = None) -> None:
-        self._descriptor = next(
-            filter(None, map(_open_counter_file, counter_files() if files is None else files)), None
-        )
+        if files is None:
+            files = counter_files()
+        descriptors = (_open_counter_file(file) for file in files)  # lazy, so only one stays open
+        self._descriptor = next(filter(None, descriptors), None)
         self._last_count = self._current_count()
 
     def close(self) -> None:
@@ -34,7 +35,8 @@ class OomWatch:
 
     def has_risen(self) -> bool:
         """Return whether an OOM kill occurred since the previous call. False if no counter is available."""
-        before, self._last_count = self._last_count, self._current_count()
+        before = self._last_count
+        self._last_count = self._current_count()
         return self._last_count > before
 
     def _current_count(self) -> int:

@@ -89,13 +89,16 @@ def tokens_of(pid: int) -> tuple[str, ...] | None:
     content = read_entry(f"{pid}/environ")
     if not content:
         return () if content is None else None
-    for variable in content.split(b"\0") if _TOKEN_ENV_PREFIX in content else ():
+    if _TOKEN_ENV_PREFIX not in content:
+        return ()
+    for variable in content.split(b"\0"):
         if variable.startswith(_TOKEN_ENV_PREFIX):
             return tuple(variable[len(_TOKEN_ENV_PREFIX) :].decode("ascii", "replace").split(":"))
     return ()
 
 
 def is_listener(tokens: tuple[str, ...] | None) -> bool:
+    """Return whether these are a listener's tokens: those of its worker, followed by ``LISTENER_TAG``."""
     return tokens is not None and tokens[-1:] == (LISTENER_TAG,)
 
 
@@ -110,8 +113,12 @@ def find_by_token(keys: Collection[str]) -> TokenCarriers:
         in_exec = False
         for pid, stat in _all_processes(set()):
             tokens = () if stat.ended else tokens_of(pid)
-            in_exec |= tokens is None
-            for token in () if is_listener(tokens) else tokens or ():
+            if tokens is None:
+                in_exec = True
+                continue
+            if is_listener(tokens):
+                continue
+            for token in tokens:
                 if (key := token[:KEY_LENGTH]) in keys:
                     carriers.setdefault(key, []).append((token, ProcessId(pid, stat.start_ticks)))
         if not in_exec:

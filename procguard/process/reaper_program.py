@@ -46,6 +46,8 @@ The rest differs for each start. Only each worker's latest token is kept.
 """
 POLL_INTERVAL_MS = 50
 """How often to check that the guard is alive if pidfds are unavailable."""
+SYS_PIDFD_SEND_SIGNAL = 424
+SYS_PIDFD_OPEN = 434
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
 """The maximum number of /proc scans (about ten seconds). A process that survives them is unkillable."""
@@ -132,7 +134,9 @@ def carries(pid: int, tokens: set[str]) -> bool:
     """Return whether the process's initial environment contains one of ``tokens``."""
     with open(f"/proc/{pid}/environ", "rb") as file:
         content = file.read()
-    for variable in content.split(b"\0") if VARIABLE in content else ():
+    if VARIABLE not in content:
+        return False
+    for variable in content.split(b"\0"):
         if variable.startswith(VARIABLE):
             carried = variable[len(VARIABLE) :].decode("ascii", "replace").split(":")
             return carried[-1] != LISTENER and not tokens.isdisjoint(carried)
@@ -143,7 +147,7 @@ def pidfd_open(pid: int) -> int | None:
     """Return a pidfd, or None if the process is gone or pidfds are unavailable."""
     try:
         # This script cannot import ``kernel_calls``, so it has its own fallback.
-        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(434, pid, 0)  # noqa: TID251
+        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(SYS_PIDFD_OPEN, pid, 0)  # noqa: TID251
     except OSError:
         return None
 
@@ -155,7 +159,7 @@ def kill(pid: int, pidfd: int | None) -> None:
         elif hasattr(signal, "pidfd_send_signal"):
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)  # noqa: TID251  # as in pidfd_open
         else:
-            call(424, pidfd, signal.SIGKILL, 0, 0)
+            call(SYS_PIDFD_SEND_SIGNAL, pidfd, signal.SIGKILL, 0, 0)
     except ProcessLookupError:
         pass
     except OSError:  # pidfd_send_signal may be forbidden, e.g. by seccomp

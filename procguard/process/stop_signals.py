@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from procguard.system.signals import PREEMPTION_SIGNALS
 
 _preemptions: list[int] = []
+"""The preemption signals received so far, with which a scheduler announces the end of the job."""
 _DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 """Signals that Python ignores at startup. ``subprocess`` already restores their defaults in children."""

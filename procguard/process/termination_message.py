@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import pairwise
 
 from procguard.system.signals import signal_name
 
@@ -61,6 +62,7 @@ def _sanitize_and_truncate(reason: str) -> str:
 
 
 def _python_exception(lines: Sequence[str]) -> str:
+    """Return the exception line of the last fatal traceback, unless much output has followed it."""
     for start in reversed([number for number, line in enumerate(lines) if line == _TRACEBACK]):
         if start and lines[start - 1].startswith(_NONFATAL_PREFIXES):
             continue
@@ -74,13 +76,15 @@ def _python_exception(lines: Sequence[str]) -> str:
 
 
 def _uncaught_cpp_exception(lines: Sequence[str]) -> str:
-    for line, after in zip(lines[-2::-1], lines[:0:-1], strict=True):
+    """Return the ``what():`` text that follows the last "terminate called" line."""
+    for line, after in reversed(list(pairwise(lines))):
         if line.startswith(_CPP_TERMINATE_PREFIX):
             return after.strip().removeprefix(_CPP_WHAT_PREFIX).rpartition(_NCCL_WATCHDOG_PREFIX)[2]
     return ""
 
 
 def _torchrun_root_cause(lines: Sequence[str]) -> str:
+    """Describe the failed rank that torchrun's last "Root Cause" block names."""
     if _ROOT_CAUSE not in lines:
         return ""
     start = len(lines) - 1 - lines[::-1].index(_ROOT_CAUSE)

@@ -119,7 +119,8 @@ class Worker:
         self.environment: Mapping[str, str] = {}
         self.output: Output | None = None
         self._orphans: dict[ProcessId, int] = {}
-        self._trackers: set[ProcessId] = set()
+        """The pidfd of each orphan that is still running."""
+        self._resource_trackers: set[ProcessId] = set()
         self._kill_trackers_at = inf
         self._killing = False
         self._orphan_count = 0
@@ -259,25 +260,25 @@ class Worker:
                 self._orphan_count += 1
                 self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
                 if is_resource_tracker(orphan.pid):
-                    self._trackers.add(orphan)
-                elif not (
-                    kill
-                    or (self._group_signaled and self._process and self._process.group_contains(orphan.pid))
-                ):
+                    self._resource_trackers.add(orphan)
+                elif not kill and not self._was_signaled_with_group(orphan):
                     proc.send_signal(pidfd, self.stop_signal)
                     proc.send_signal(pidfd, signals.SIGCONT)
         if kill:
             self._kill_orphans()
         self._handle_event(lifecycle.OrphansFound(len(self._orphans)))
 
+    def _was_signaled_with_group(self, orphan: ProcessId) -> bool:
+        return self._group_signaled and self._process is not None and self._process.group_contains(orphan.pid)
+
     def _kill_orphans(self) -> None:
         """Send SIGKILL to the orphans. Resource trackers are spared for ``TRACKER_GRACE_S``."""
         now = time.monotonic()
-        if self._trackers and self._kill_trackers_at == inf:
+        if self._resource_trackers and self._kill_trackers_at == inf:
             self._kill_trackers_at = now + TRACKER_GRACE_S
             self._context.loop.call_at((self, "trackers"), self._kill_trackers_at, self._kill_orphans)
         for orphan, pidfd in self._orphans.items():
-            if orphan not in self._trackers or now >= self._kill_trackers_at:
+            if orphan not in self._resource_trackers or now >= self._kill_trackers_at:
                 proc.send_signal(pidfd, signals.SIGKILL)
 
     def _orphan_ended(self, orphan: ProcessId) -> None:
@@ -458,16 +459,20 @@ class Worker:
             if self._pid_file:
                 self._pid_file.remove(self._process.pid)
             self._process.close()
-        self._orphan_count -= len(self._trackers)
-        self._trackers = set()
+        self._orphan_count -= len(self._resource_trackers)
+        self._resource_trackers = set()
         self._kill_trackers_at = inf
         self._context.loop.call_at((self, "trackers"), inf, self._kill_orphans)
         if self._orphan_count:
-            daemon = self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
-            hint = " (a worker must run in the foreground)" if daemon else ""
-            level = logging.WARNING if daemon else logging.INFO
-            one = self._orphan_count == 1
-            what = "1 process behind; it was" if one else f"{self._orphan_count} processes behind; they were"
+            has_daemonized = (
+                self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
+            )
+            hint = " (a worker must run in the foreground)" if has_daemonized else ""
+            level = logging.WARNING if has_daemonized else logging.INFO
+            if self._orphan_count == 1:
+                what = "1 process behind; it was"
+            else:
+                what = f"{self._orphan_count} processes behind; they were"
             _log.log(level, "%s left %s terminated%s", self._name, what, hint)
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()

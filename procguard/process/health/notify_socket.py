@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from procguard.errors import StateError
 from procguard.process.health.events import (
@@ -79,7 +80,8 @@ class Datagram:
 
 def parse(content: bytes, pid: int) -> Datagram:
     """Parse a datagram, skipping anything that is invalid."""
-    if content.startswith(prefix := progress_messages.PREFIX.encode()):
+    prefix = progress_messages.PREFIX.encode()
+    if content.startswith(prefix):
         report = progress_messages.parse(content[len(prefix) :])
         return Datagram(pid, () if report is None else (Reported(pid, report),))
     events: list[Event] = []
@@ -218,17 +220,23 @@ class NotifySocket:
         return [parse(content, sender)] if sender > 0 and whole else []
 
 
+class _Unmatched(NamedTuple):
+    received_at: float
+    datagram: Datagram
+    ancestors: Collection[int]
+
+
 class UnmatchedDatagrams:
     """Briefly buffers datagrams from unknown PIDs, which can arrive before a worker's start event."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[float, Datagram, Collection[int]]] = deque(maxlen=UNMATCHED_DATAGRAMS_MAX)
+        self._kept: deque[_Unmatched] = deque(maxlen=UNMATCHED_DATAGRAMS_MAX)
         self._count = 0
         self._logged_at = -math.inf
 
     def add(self, datagram: Datagram, ancestors: Collection[int], now: float) -> None:
-        """``ancestors`` holds the PIDs of the sender and its ancestors."""
-        self._kept.append((now, datagram, ancestors))
+        """Buffer a datagram. ``ancestors`` holds the PIDs of the sender and its ancestors."""
+        self._kept.append(_Unmatched(now, datagram, ancestors))
         self._count += 1
         if now - self._logged_at >= UNMATCHED_LOG_INTERVAL_S:
             _log.warning(
@@ -242,8 +250,10 @@ class UnmatchedDatagrams:
 
     def pop_matching(self, pid: int, now: float) -> list[tuple[float, Datagram]]:
         """Remove and return the datagrams of ``pid`` and its descendants, with their arrival times."""
-        recent = [entry for entry in self._kept if entry[0] >= now - UNMATCHED_TTL_S]
-        self._kept = deque((entry for entry in recent if pid not in entry[2]), maxlen=UNMATCHED_DATAGRAMS_MAX)
+        recent = [entry for entry in self._kept if entry.received_at >= now - UNMATCHED_TTL_S]
+        self._kept = deque(
+            (entry for entry in recent if pid not in entry.ancestors), maxlen=UNMATCHED_DATAGRAMS_MAX
+        )
         return [(at, datagram) for at, datagram, ancestors in recent if pid in ancestors]
 
 

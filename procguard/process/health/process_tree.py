@@ -117,11 +117,16 @@ def _output_fingerprint(root: int, children: list[int]) -> tuple[int, ...]:
     files = {*root_files, *(file for pid in children for file in _output_files(pid))}
     numbers = [number for file in sorted(files) for number in file]
     if len(root_files) < 2:
-        numbers += [int(line[6:]) for line in _read(f"{root}/io").splitlines() if line.startswith(b"wchar:")]
+        numbers += [
+            int(line.removeprefix(b"wchar:"))
+            for line in _read(f"{root}/io").splitlines()
+            if line.startswith(b"wchar:")
+        ]
     return tuple(numbers)
 
 
 def _output_files(pid: int) -> list[tuple[int, int, int]]:
+    """Return the inode, size and modification time of stdout and stderr, if they are regular files."""
     files = []
     for fd in (1, 2):
         with contextlib.suppress(OSError):

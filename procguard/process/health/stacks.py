@@ -48,7 +48,8 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
     receives that signal.
     """
     tool = find_py_spy()
-    if text := _by_py_spy(tool, pid) if tool else "":
+    text = _by_py_spy(tool, pid) if tool else ""
+    if text:
         return Stacks(
             text[:STACKS_BYTES_MAX] + ("\n... (cut)" if len(text) > STACKS_BYTES_MAX else ""), "py-spy"
         )
@@ -78,8 +79,10 @@ def dump_via_signal(pid_or_tid: int, signum: int, path: str | Path, quiet_s: flo
             with open(path, "rb") as file:
                 file.seek(0, os.SEEK_END)
                 os.kill(pid_or_tid, signum)
-                deadline = (grew_at := time.monotonic()) + SIGNAL_TIMEOUT_S
+                grew_at = time.monotonic()
+                deadline = grew_at + SIGNAL_TIMEOUT_S
                 while (now := time.monotonic()) < deadline:
+                    # The kernel blocks a signal while its handler runs.
                     is_done = now >= grew_at + quiet_s and not proc.signal_in_mask(
                         pid_or_tid, signum, b"SigBlk"
                     )

@@ -20,7 +20,12 @@ ReadLog = Callable[[int, int], LogPart]
 
 def sequential(read: Callable[[int], bytes | None]) -> ReadLog:
     """Turn a nonblocking ``read(max_bytes)`` of an unseekable stream, such as a pipe, into a ``ReadLog``."""
-    return lambda offset, size: LogPart(offset, content := read(size) or b"", offset + len(content))
+
+    def read_log(offset: int, size: int) -> LogPart:
+        content = read(size) or b""
+        return LogPart(offset, content, offset + len(content))
+
+    return read_log
 
 
 class LogFollower:
@@ -67,16 +72,15 @@ class LogFollower:
             self._held += content
             if not self._hold_s:
                 return self._take(len(self._held))
-            if size := max(map(self._held.rfind, self._line_ends)) + 1:
+            last_line_end = max(map(self._held.rfind, self._line_ends))
+            if last_line_end >= 0:
                 self._held_since = time.monotonic()
-                return self._take(size)
+                return self._take(last_line_end + 1)
             if len(self._held) >= self._chunk_bytes:
                 return self._take(len(self._held))
-        return (
-            self._take(len(self._held))
-            if flush or time.monotonic() - self._held_since >= self._hold_s
-            else b""
-        )
+        if flush or time.monotonic() - self._held_since >= self._hold_s:
+            return self._take(len(self._held))
+        return b""
 
     def _read_next(self) -> bytes:
         wanted = self.offset + len(self._held)

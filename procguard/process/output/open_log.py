@@ -63,6 +63,7 @@ class OpenLog:
         return is_at_path(self._fd, self._path)
 
     def mark_attached(self, size: int) -> None:
+        """Record that the first ``size`` bytes were visible at the configured path, and need no copy."""
         self.delivered = size
         self._size_when_detached = None
 
@@ -94,6 +95,7 @@ class OpenLog:
             os.close(fd)
 
     def _shrink(self, keep: int, *, must_truncate: bool) -> None:
+        """Remove the copied output from the detached file, except for its first ``keep`` bytes."""
         start = -(-keep // BLOCK_BYTES) * BLOCK_BYTES
         blocks = (self.delivered - start - 1) // BLOCK_BYTES * BLOCK_BYTES
         if not must_truncate and blocks > 0 and collapse_range(self._fd, start, blocks):
