@@ -54,36 +54,36 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 def parse_env_text(text: str) -> tuple[dict[str, str], list[str]]:
     variables: dict[str, str] = {}
     errors = []
-    at = 0
+    position = 0
     line = 1
-    counted = 0
-    while at < len(text):
-        if blank := _BLANK_OR_COMMENT.match(text, at):
-            at = blank.end()
+    lines_counted_to = 0
+    while position < len(text):
+        if blank := _BLANK_OR_COMMENT.match(text, position):
+            position = blank.end()
             continue
-        line = line + text.count("\n", counted, at)
-        counted = at
+        line = line + text.count("\n", lines_counted_to, position)
+        lines_counted_to = position
         problem = ""
-        if (name := _NAME.match(text, at)) is None:
+        if (name := _NAME.match(text, position)) is None:
             problem = "expected NAME=value; start comments with #"
         elif quoted := _QUOTED.match(text, name.end()):
-            at = quoted.end()
-            if _BLANK_OR_COMMENT.match(text, at):
+            position = quoted.end()
+            if _BLANK_OR_COMMENT.match(text, position):
                 variables[name[1]] = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_unescape, quoted[2])
             else:
                 problem = "unexpected text after the closing quote; quote the entire value"
         elif _OPEN_QUOTE.match(text, name.end()):
             problem = "unterminated quote; add the closing quote"
         else:
-            variables[name[1]] = _COMMENT.sub("", text[name.end() : _end_of_line(text, at)]).strip()
+            variables[name[1]] = _COMMENT.sub("", text[name.end() : _end_of_line(text, position)]).strip()
         if problem:
             errors.append(f"has an error on line {line}: {problem}")
-        at = _end_of_line(text, at)
+        position = _end_of_line(text, position)
     return variables, errors
 
 
-def _end_of_line(text: str, at: int) -> int:
-    found = _REST.match(text, at)
+def _end_of_line(text: str, position: int) -> int:
+    found = _REST.match(text, position)
     assert found is not None
     return found.end()
 

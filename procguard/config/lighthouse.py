@@ -176,8 +176,10 @@ def load_lighthouse_config(
         problems += _value_errors(source)  # validate each source, even if a later one overrides it
         settings.update(source)
     if problems:
-        more = [f"and {len(problems) - PROBLEMS_MAX} more errors"] * (len(problems) > PROBLEMS_MAX)
-        raise ConfigError("\n".join(problems[:PROBLEMS_MAX] + more))
+        shown = problems[:PROBLEMS_MAX]
+        if len(problems) > PROBLEMS_MAX:
+            shown.append(f"and {len(problems) - PROBLEMS_MAX} more errors")
+        raise ConfigError("\n".join(shown))
     try:
         return LighthouseConfig.model_validate(_values(settings))
     except ValidationError as error:
@@ -254,7 +256,9 @@ def _parse_env_value(key: str, text: str) -> object:
     """Convert ``text`` to the key's type. Invalid text is returned as is, for pydantic to reject."""
     kind = LighthouseConfig.model_fields[key].annotation
     try:
-        return int(text) if kind is int else parse_flag(text) if kind is bool else text
+        if kind is int:
+            return int(text)
+        return parse_flag(text) if kind is bool else text
     except ValueError:
         return text
 

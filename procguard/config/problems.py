@@ -64,7 +64,10 @@ def path_text(path: KeyPath) -> str:
     """Format a key path, for example as ``workers[1].command``."""
     text = ""
     for part in path:
-        text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
+        if isinstance(part, int):
+            text += f"[{part}]"
+        else:
+            text += f".{part}" if text else part
     return text
 
 
@@ -94,19 +97,24 @@ def validated(
 def from_pydantic_error(
     details: ErrorDetails, model: type[BaseModel], locate: Locator, path: KeyPath = ()
 ) -> Problem:
-    inside = tuple(details["loc"])
-    at = (*path, *inside)
+    path_in_model = tuple(details["loc"])
+    full_path = (*path, *path_in_model)
     kind = details["type"]
     if kind == "missing":
         return Problem(
-            locate(at[:-1]), path_text(at), f"{path_text(at)} is missing; {_missing_key_hint(model, inside)}"
+            locate(full_path[:-1]),
+            path_text(full_path),
+            f"{path_text(full_path)} is missing; {_missing_key_hint(model, path_in_model)}",
         )
     if kind == "extra_forbidden":
-        owner = model_at(model, inside[:-1])
+        owner = model_at(model, path_in_model[:-1])
         known = list(owner.model_fields) if owner else []
-        whose = (owner.model_config.get("title") if owner else None) or "this section"
+        section = (owner.model_config.get("title") if owner else None) or "this section"
         return make_problem(
-            at, details["input"], f"is not a key of {whose}; {did_you_mean(str(at[-1]), known)}", locate
+            full_path,
+            details["input"],
+            f"is not a key of {section}; {did_you_mean(str(full_path[-1]), known)}",
+            locate,
         )
     if kind == "value_error":
         explanation = str(details["ctx"]["error"])
@@ -114,7 +122,7 @@ def from_pydantic_error(
         explanation = _EXPLANATION_BY_ERROR_TYPE.get(kind) or details["msg"].replace(
             "Input should be", "must be"
         )
-    return make_problem(at, details["input"], explanation, locate)
+    return make_problem(full_path, details["input"], explanation, locate)
 
 
 def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:

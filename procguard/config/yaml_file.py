@@ -62,7 +62,7 @@ class YamlFile(NamedTuple):
         for part in path:
             found = _find_child(node, part)
             assert found is not None, path
-            node = found[1]
+            _, node = found
         assert isinstance(node, yaml.ScalarNode)
         return str(node.value)
 
@@ -105,8 +105,8 @@ class _StrictLoader(yaml.SafeLoader):
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         """Called by PyYAML for each mapping. Validates the keys and resolves ``<<``."""
         seen: set[str] = set()
-        merges = [pair for pair in node.value if pair[0].tag == _MERGE]
-        own = [pair for pair in node.value if pair[0].tag != _MERGE]
+        merges = [(key, value) for key, value in node.value if key.tag == _MERGE]
+        own = [(key, value) for key, value in node.value if key.tag != _MERGE]
         for key, _ in own:
             if key.tag != "tag:yaml.org,2002:str":
                 written = short_repr(key.value) if isinstance(key, yaml.ScalarNode) else f"of type {key.id}"
@@ -128,7 +128,7 @@ class _StrictLoader(yaml.SafeLoader):
                 if not isinstance(source, yaml.MappingNode) or id(source) in self._merging:
                     raise _error_at(key, "<< requires a mapping or a list of mappings, such as <<: *common")
                 self.flatten_mapping(source)
-                new = [pair for pair in source.value if pair[0].value not in seen]
+                new = [(name, child) for name, child in source.value if name.value not in seen]
                 seen.update(name.value for name, _ in new)
                 pairs += new
                 self._merged_count += len(new)

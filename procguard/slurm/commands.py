@@ -121,4 +121,5 @@ class Slurm:
 
 def exit_code(status: int) -> int:
     """Convert a wait status to an exit code, with 128 + N for signal N."""
-    return os.waitstatus_to_exitcode(status) if not status & 0x7F else SIGNAL_BASE + (status & 0x7F)
+    signal_number = status & 0x7F
+    return SIGNAL_BASE + signal_number if signal_number else os.waitstatus_to_exitcode(status)

@@ -45,7 +45,10 @@ ENDED = INTERRUPTED_STATES | {
 
 
 class Options(NamedTuple):
-    """A node is excluded after ``quarantine_after`` failures within ``policy.window_s``. 0 means never."""
+    """The settings of ``procguard slurm run``.
+
+    A node is excluded after ``quarantine_after`` failures within ``policy.window_s``. 0 means never.
+    """
 
     replicas: int
     policy: RestartPolicy
@@ -143,6 +146,8 @@ class _Replica:
 
 
 class RunnerCore:
+    """Tracks each replica's Slurm job, and turns events into the effects that the runner performs."""
+
     def __init__(self, options: Options) -> None:
         self._options = options
         self._replicas = [_Replica(index) for index in range(options.replicas)]
@@ -185,6 +190,7 @@ class RunnerCore:
     def _on_poll(self, event: Polled, now: float) -> Iterator[Effect]:
         if not self._has_polled:
             self._has_polled = True
+            # If no job is active at the start, the listed ones belong to an earlier run with this name.
             if all(job.has_ended for job in event.jobs):
                 self._previous_run_job_ids = frozenset(job.id for job in event.jobs)
         newest = {
@@ -271,7 +277,7 @@ class RunnerCore:
         If all replicas fail, the nodes are unlikely to be the cause.
         """
         threshold = self._options.quarantine_after
-        others_run = any(one.job and one.job.state == "RUNNING" for one in self._replicas)
+        others_run = any(replica.job and replica.job.state == "RUNNING" for replica in self._replicas)
         if not threshold or not others_run or job.exit_code == LOST_PEERS:
             return
         is_unfit = job.exit_code == UNFIT_NODE and len(job.nodes) == 1
