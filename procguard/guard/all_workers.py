@@ -49,7 +49,11 @@ class AllWorkers:
     def statuses(self) -> dict[str, WorkerStatus]:
         """Return the status of every worker, local workers first. Never blocks."""
         local = self._manager.statuses()
-        return local | {w: status for w, status in self._remote.statuses().items() if w not in local}
+        return local | {
+            worker_id: status
+            for worker_id, status in self._remote.statuses().items()
+            if worker_id not in local
+        }
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
         """Return the worker's status. Raises ``UsageError`` for an unknown worker."""

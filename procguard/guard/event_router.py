@@ -143,17 +143,17 @@ class EventRouter:
 
     def adapter_failures(self, failures: Sequence[WorkerFailure]) -> None:
         """Handle failures that the adapter reported. Runs on the adapter's thread."""
-        now_pids = {worker_id: status.pid for worker_id, status in self._workers.statuses().items()}
+        current_pids = {worker_id: status.pid for worker_id, status in self._workers.statuses().items()}
         hung = {}
         for failure in failures:
             self._event_log.add(
                 "told", f"failure reported by the adapter: {failure.reason}", failure.worker_id
             )
             # Ignore the report if it refers to an earlier process of the worker. PID 0 means unknown.
-            if failure.worker_id in now_pids and failure.pid in (0, now_pids[failure.worker_id]):
+            if failure.worker_id in current_pids and failure.pid in (0, current_pids[failure.worker_id]):
                 hung[failure.worker_id] = failure.reason
         if hung:
-            self._recover({worker_id: now_pids[worker_id] for worker_id in hung}, hung)
+            self._recover({worker_id: current_pids[worker_id] for worker_id in hung}, hung)
 
     def _recover(self, pids: Mapping[str, int | None], hang_reasons: Mapping[str, str]) -> None:
         self._event_log.add("recovery", f"recovery of {', '.join(pids)} is asked for")

@@ -318,13 +318,20 @@ class ProcGuard:
         return tuple(warnings)
 
     def _log_stop(self) -> None:
-        living = [w for w, status in self.process_manager.statuses().items() if status.pid is not None]
+        living = [
+            worker_id
+            for worker_id, status in self.process_manager.statuses().items()
+            if status.pid is not None
+        ]
         configs = dict(self._worker_configs)
         timeouts = {
             worker_id: configs[worker_id].stop_timeout for worker_id in living if worker_id in configs
         }
-        longest_s = max_stop_duration(timeouts, {w: config.depends_on for w, config in configs.items()})
-        waits = f"; {', '.join(living[:NAMES_SHOWN_MAX])}{', ...' if len(living) > NAMES_SHOWN_MAX else ''} "
+        longest_s = max_stop_duration(
+            timeouts, {worker_id: config.depends_on for worker_id, config in configs.items()}
+        )
+        ellipsis = ", ..." if len(living) > NAMES_SHOWN_MAX else ""
+        waits = f"; {', '.join(living[:NAMES_SHOWN_MAX])}{ellipsis} "
         waits += f"may take up to {longest_s:g} s to exit; repeat the signal to kill immediately"
         level = logging.ERROR if self._exit_code else logging.INFO
         _log.log(level, "Shutting down: %s%s", self._exit_reason or "stop requested", waits if living else "")

@@ -78,6 +78,7 @@ def _fingerprint(path: Path) -> object:
 
 
 def _pread_concatenated(fds: Sequence[int], size: int, offset: int) -> bytes:
+    """Read from several files as if they were one, in the given order."""
     found = b""
     for fd in fds:
         if len(found) < size:
@@ -125,8 +126,9 @@ class RotatingFile:
             with _open_regular_file(backup(self.path, 1)) as copy:
                 if copy is not None and len(lines) < count and end <= TAIL_BYTES_MAX:
                     lines[:0] = _last_lines(copy, os.fstat(copy).st_size, count - len(lines))
-            known, self._backup_fingerprint = self._backup_fingerprint, _fingerprint(backup(self.path, 1))
-            if self._backup_fingerprint == known:
+            known = self._backup_fingerprint
+            self._backup_fingerprint = _fingerprint(backup(self.path, 1))
+            if self._backup_fingerprint == known:  # no rotation has interfered with this attempt
                 break
         return b"".join(lines)
 
@@ -152,11 +154,9 @@ class RotatingFile:
     def _open(self) -> bool:
         with _open_regular_file(self.path) as fd:
             self._fd = None if fd is None else os.dup(fd)
-        self._position, self._last_bytes, self._backup_fingerprint = (
-            0,
-            b"",
-            _fingerprint(backup(self.path, 1)),
-        )
+        self._position = 0
+        self._last_bytes = b""
+        self._backup_fingerprint = _fingerprint(backup(self.path, 1))
         return self._fd is not None
 
     def _read_new(self) -> bytes:
@@ -175,6 +175,11 @@ class RotatingFile:
         )
 
     def _read_after_rotation(self) -> bytes:
+        """Return the unread output that a rotation has moved to backups, followed by the log's new output.
+
+        The old read position is trusted only if the bytes before it are still ``_last_bytes``. If neither the
+        backups nor the log confirm that after a few polls, reading restarts at the top of the log.
+        """
         assert self._fd is not None
         latest = _fingerprint(backup(self.path, 1))
         with contextlib.ExitStack() as stack:
@@ -285,8 +290,10 @@ class LogPrinter:
             lines = content.decode(errors="backslashreplace").split("\n")
             records = [{"worker_id": self._name, "stream": stream, "line": line} for line in lines]
             return "".join(json.dumps(record) + "\n" for record in records).encode()
-        previous, self._heading = self._heading, f"==> {self._name} {stream} <==\n"
-        heading = "" if previous == self._heading else "\n" * bool(previous) + self._heading
+        previous = self._heading
+        self._heading = f"==> {self._name} {stream} <==\n"
+        separator = "\n" if previous else ""
+        heading = "" if previous == self._heading else separator + self._heading
         return heading.encode() + content + b"\n"
 
 

@@ -76,6 +76,14 @@ _COLUMNS = (
 )
 
 
+class _WorkerBlock(NamedTuple):
+    """The lines that show one worker: its row, and the details that do not fit into that row."""
+
+    style: Style
+    state: str
+    lines: list[Line]
+
+
 def guard_lines(
     snapshot: Snapshot, now: float, width: int | None = None, height: int | None = None
 ) -> list[Line]:
@@ -120,9 +128,7 @@ def _heading(
     if guard.get("exit_code") not in (None, 0):
         status += f" (exit code {guard['exit_code']})"
     up = f", up for {format_duration(max(0.0, now - guard['started_at']))}" if guard.get("started_at") else ""
-    lines = _wrapped(
-        f"Guard {guard.get('pid', '?')}: {status}{up}", width, style if state != "running" else Style.STRONG
-    )
+    lines = _wrapped(f"Guard {guard.get('pid', '?')}: {status}{up}", width, style)
     for warning in guard.get("warnings", ()):
         lines += _wrapped(f"  Warning: {warning}", width, Style.BAD)
     if guard.get("config"):
@@ -130,7 +136,8 @@ def _heading(
     if workers:
         counts = Counter(_state_of(worker) for worker in workers)
         listed = ", ".join(f"{count} {name}" for name, count in counts.most_common())
-        lines += _wrapped(f"  {len(workers)} worker{'s' * (len(workers) > 1)}: {listed}", width, Style.PLAIN)
+        noun = "workers" if len(workers) > 1 else "worker"
+        lines += _wrapped(f"  {len(workers)} {noun}: {listed}", width, Style.PLAIN)
     return lines
 
 
@@ -182,33 +189,30 @@ def _table(workers: Sequence[Worker], now: float, width: int | None, lines_max: 
             lines += [(StyledText(part, details_style),) for part in wrapped]
         elif details:
             lines[0] += (StyledText(COLUMN_GAP + details, details_style),)
-        blocks.append((style, _state_of(worker), lines))
+        blocks.append(_WorkerBlock(style, _state_of(worker), lines))
     return [
         (StyledText(COLUMN_GAP.join(titles), Style.DIM),),
         *_fit_height(blocks, None if lines_max is None else lines_max - 1),
     ]
 
 
-def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int | None) -> Iterator[Line]:
+def _fit_height(blocks: Sequence[_WorkerBlock], lines_max: int | None) -> Iterator[Line]:
     """Yield each worker's lines. If they exceed ``lines_max``, put unhealthy workers first and truncate."""
-    if lines_max is None or sum(len(lines) for _, _, lines in blocks) <= lines_max:
-        yield from (line for _, _, lines in blocks for line in lines)
+    if lines_max is None or sum(len(block.lines) for block in blocks) <= lines_max:
+        yield from (line for block in blocks for line in block.lines)
         return
-    waiting = sorted(blocks, key=lambda block: _SORT_ORDER_BY_STYLE.get(block[0], 0))
+    waiting = sorted(blocks, key=lambda block: _SORT_ORDER_BY_STYLE.get(block.style, 0))
     left = lines_max - 1
-    while waiting and len(waiting[0][2]) <= left:
-        lines = waiting.pop(0)[2]
+    while waiting and len(waiting[0].lines) <= left:
+        lines = waiting.pop(0).lines
         left -= len(lines)
         yield from lines
-    counts = Counter(state for _, state, _ in waiting)
+    counts = Counter(block.state for block in waiting)
     listed = ", ".join(f"{count} {state}" for state, count in counts.most_common())
     yield (StyledText(f"... and {len(waiting)} more: {listed}", Style.DIM),)
 
 
 def _cells(worker: Worker, now: float) -> list[str]:
-    restarts = worker.get("restarts")
-    limit = worker.get("max_restarts")
-    of = "" if restarts is None else str(restarts) if limit is None else f"{restarts} of {limit}"
     cpu = worker.get("cpu_percent")
     rss = worker.get("rss_bytes")
     up = worker.get("state") in _ACTIVE_STATES
@@ -218,11 +222,19 @@ def _cells(worker: Worker, now: float) -> list[str]:
         _time_in_state(worker, now),
         str(worker.get("host") or ""),
         str(worker.get("pid") or "") if up else "",
-        of,
+        _restart_count(worker),
         str(len(worker.get("tasks") or ())),
         f"{cpu:.0f} %" if cpu is not None and up else "",
         format_bytes(rss) if rss is not None and up else "",
     ]
+
+
+def _restart_count(worker: Worker) -> str:
+    restarts = worker.get("restarts")
+    limit = worker.get("max_restarts")
+    if restarts is None:
+        return ""
+    return str(restarts) if limit is None else f"{restarts} of {limit}"
 
 
 def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[str]]:
@@ -236,7 +248,10 @@ def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[
         for i, title in enumerate(align(rows)[0])
         if not _COLUMNS[i].drop_order or any(row[i] not in ("", "0") for row in rows[1:])
     }
-    while width and (excess := sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width) > 0:
+    while width:
+        excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
+        if excess <= 0:
+            break
         least_important = max(widths, key=lambda i: _COLUMNS[i].drop_order)
         if not _COLUMNS[least_important].drop_order:
             widths[0] = max(8, widths[0] - excess)

@@ -122,12 +122,13 @@ def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
     except GuardError:  # the stop details are optional, and the guard may have exited by now
         return {}
     exits = {worker["worker_id"]: worker.get("last_exit") or {} for worker in workers}
-    return {
-        name: remark
-        for name, last in exits.items()
-        if last.get("kind") == "operator" and (last.get("at") or 0) >= since
-        if (remark := printable(last["text"].partition(": ")[2]))
-    }
+    details = {}
+    for name, last_exit in exits.items():
+        if last_exit.get("kind") == "operator" and (last_exit.get("at") or 0) >= since:
+            _, _, remark = last_exit["text"].partition(": ")
+            if remark:
+                details[name] = printable(remark)
+    return details
 
 
 def _worker_command_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -290,9 +291,8 @@ def events(
         show(batch)
         if follow:
             with suppress(KeyboardInterrupt):
-                for more in new_events(
-                    client, _last_seq(client) if not batch else batch[-1]["seq"], time.sleep
-                ):
+                after_seq = batch[-1]["seq"] if batch else _last_seq(client)
+                for more in new_events(client, after_seq, time.sleep):
                     show(more)
 
 

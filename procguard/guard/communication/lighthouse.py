@@ -342,16 +342,20 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._joined_quorum[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
     def _update_last_alive(self, snapshot: Snapshot) -> None:
+        """Remember the live replicas. Keep those that a restarted lighthouse has not heard from yet."""
         members = self._members()
         may_reconnect = snapshot.uptime_s < RECONNECT_GRACE_FACTOR * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {
-            name: at for name, at in self._last_alive.items() if may_reconnect and name not in members
+            name: processes
+            for name, processes in self._last_alive.items()
+            if may_reconnect and name not in members
         }
         for name, member in members.items():
             if member.state in (MemberState.ALIVE, MemberState.SUSPECT):
                 self._last_alive[name] = tuple(rank.process for rank in member.ranks)
 
     def _workers_assumed_healthy(self, *, only_missing_from_snapshot: bool = False) -> list[str]:
+        """Return the workers that the lighthouse last saw alive, unless one of their processes has exited."""
         with self._changed:
             listed = self._members() if only_missing_from_snapshot else {}
             return [
@@ -399,7 +403,9 @@ class LighthouseAdapter(CommunicationAdapter):
             try:
                 callback(failures)
             except Exception:  # noqa: BLE001 - a failing callback must not stop the adapter
-                _log.exception("The failure callback failed for %s", [at.worker_id for at in failures])
+                _log.exception(
+                    "The failure callback failed for %s", [failure.worker_id for failure in failures]
+                )
 
     def _process_of(self, notice: Notice) -> Process:
         """Return the process that a failure notification refers to, according to the last snapshot.

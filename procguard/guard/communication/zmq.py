@@ -176,7 +176,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         waiting = _PendingCommand()
         number = next(self._sequence_numbers)
         with self._lock:
-            if (rejection := self._rejection_reason(worker_id)) or self._transport is None:
+            rejection = self._rejection_reason(worker_id)
+            if rejection or self._transport is None:
                 return CommandAnswer(False, error=rejection)
             self._pending_commands[number] = waiting
             self._outbox.append(_Outgoing(worker_id, Command(number, command, encoded)))
@@ -209,7 +210,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         return self._address
 
     def _address_of(self, port: int) -> str:
-        host = "127.0.0.1" if self._host in ("0.0.0.0", "*") else "::1" if self._host == "::" else self._host
+        loopback_by_wildcard = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
+        host = loopback_by_wildcard.get(self._host, self._host)
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def environment(self, worker_id: str) -> dict[str, str]:
@@ -290,8 +292,11 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         sender_id = None
         with self._lock:
             if isinstance(message, Heartbeat):
-                known = connections.handle_heartbeat(frame.peer, message)
-                sender_id, reply = (known, None) if isinstance(known, str) else (None, known)
+                sender_or_reply = connections.handle_heartbeat(frame.peer, message)
+                if isinstance(sender_or_reply, str):
+                    sender_id = sender_or_reply
+                else:
+                    reply = sender_or_reply
             elif isinstance(message, Hello):
                 reply = connections.handle_hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None

@@ -120,7 +120,9 @@ class ConfigLoader:
             sections.get("recovery"),
             sections.get("state"),
             invalid_worker_ids=invalid_ids,
-            streams={w.log_file for _, w in workers if w.log_file and is_stream(w.log_file)},
+            streams={
+                worker.log_file for _, worker in workers if worker.log_file and is_stream(worker.log_file)
+            },
         )
         self._problems += [make_problem(*rule, self._file.locate) for rule in broken]
         if self._checks_local_files:
@@ -172,11 +174,11 @@ class ConfigLoader:
         for index, worker in workers:
             for missing in unmet_requirements(worker):
                 self._add_problem(("workers", index, missing.key), missing.value, missing.explanation)
-        for path, section in ((("state", "state_file"), "state"), (("logging", "file"), "logging")):
-            file = getattr(sections.get(section), path[-1], None)
+        for section, key in (("state", "state_file"), ("logging", "file")):
+            file = getattr(sections.get(section), key, None)
             explanation = write_access_problem(Path(file), creates_directories=True) if file else ""
             if explanation:
-                self._add_problem(path, file, explanation)
+                self._add_problem((section, key), file, explanation)
 
     def _sections(self, content: dict[str, Any]) -> dict[str, Any]:
         """Validate each section. A missing one gets its defaults, and an invalid one becomes None."""

@@ -248,7 +248,8 @@ def broken_rules(
         streams: The ``log_file`` paths that are pipes or devices, which several workers may share.
     """
     workers = [
-        (i, w.model_copy(update={"log_file": None}) if w.log_file in streams else w) for i, w in workers
+        (index, worker.model_copy(update={"log_file": None}) if worker.log_file in streams else worker)
+        for index, worker in workers
     ]
     if monitoring is not None:
         yield from _timeout_too_short(monitoring)
@@ -292,7 +293,7 @@ def _expanded_size(value: object, sizes: dict[int, int]) -> int:
     if not isinstance(value, (dict, list, tuple, set)):
         return 1 + len(value) if isinstance(value, (str, bytes)) else 1
     if id(value) not in sizes:
-        sizes[id(value)] = -1
+        sizes[id(value)] = -1  # marks a collection that is being counted
         items = [*value, *value.values()] if isinstance(value, dict) else value
         sizes[id(value)] = 1 + sum(_expanded_size(item, sizes) for item in items)
     if sizes[id(value)] < 0:
@@ -372,14 +373,14 @@ def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterato
             continue
         log_file = Path(worker.log_file)
         error_file = error_file_of(log_file)
-        for path, own in ((log_file, "log_file"), (error_file, "stderr file")):
-            holder, theirs = owner.setdefault(path, (worker.worker_id, own))
+        for path, own_role in ((log_file, "log_file"), (error_file, "stderr file")):
+            holder, holder_role = owner.setdefault(path, (worker.worker_id, own_role))
             if holder == worker.worker_id:
                 continue
-            if own != theirs or path == error_file:
+            if own_role != holder_role or path == error_file:
                 which = f"sends stderr to {str(path)!r}, which " if path == error_file else ""
                 phrase = (
-                    f"{which}is also the {theirs} of {holder}; use names that differ in more than the "
+                    f"{which}is also the {holder_role} of {holder}; use names that differ in more than the "
                     "extension"
                 )
                 yield Violation(("workers", index, "log_file"), worker.log_file, phrase)

@@ -154,7 +154,10 @@ class _Argument(NamedTuple):
 
 
 def _is_worker_selection(value: Any) -> bool:
-    """``None`` selects all workers. An empty list is rejected, so that it cannot be mistaken for "all"."""
+    """Return whether the value is a list of worker IDs, or None, which selects all workers.
+
+    An empty list is rejected, so that it cannot be mistaken for "all".
+    """
     if value is None:
         return True
     return isinstance(value, list) and bool(value) and all(isinstance(name, str) for name in value)

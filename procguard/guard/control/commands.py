@@ -1,6 +1,9 @@
 """Implements the control commands of a guard (the process supervisor), such as ``status`` and ``stop``.
 
 Responses are built from live state and never cached.
+
+A worker's *record* is its entry in the guard's state file. Its ``left_out`` field holds the reason why the
+worker is not restarted.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from procguard.guard.control.snapshot import (
 from procguard.guard.event_log import EventLog
 from procguard.guard.monitoring.reports import FailureReports
 from procguard.guard.recovery.handler import FailureHandler
-from procguard.guard.recovery.plan import Journal, Step
+from procguard.guard.recovery.plan import Recovery, Step
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY, LEFT_OUT_FINISHED, WorkerRecord
 from procguard.process.events import WorkerStatus
@@ -88,7 +91,7 @@ class GuardCommands:
         return GuardSnapshot(self._get_guard_status(), tuple(workers), recovery)
 
     def _worker_snapshot(
-        self, status: WorkerStatus, record: WorkerRecord, tasks: list[str], journal: Journal | None
+        self, status: WorkerStatus, record: WorkerRecord, tasks: list[str], recovery: Recovery | None
     ) -> WorkerSnapshot:
         worker_id = status.worker_id
         config = self._workers.config_of(worker_id) or WorkerConfig(worker_id=worker_id, command=("?",))
@@ -100,17 +103,17 @@ class GuardCommands:
             finished = record.left_out == LEFT_OUT_FINISHED
             state = WorkerState.FINISHED if finished else WorkerState.FAILED
             health = HealthStatus.STOPPED if finished else HealthStatus.DEAD
+        reasons = self._no_restart_reasons(record) + self._awaited_dependencies(config, status, record)
+        if status.pid is not None:
+            reasons += self._failed_dependencies(config)
+        if status.outdated:
+            reasons.append(OUTDATED_TEXT)
+        reasons += self._workers.get_reasons(worker_id)
         return WorkerSnapshot(
             worker_id=worker_id,
             state=WorkerState.EXHAUSTED if record.exhausted and status.pid is None else state,
             health=health,
-            reasons=(
-                *self._no_restart_reasons(record),
-                *self._awaited_dependencies(config, status, record),
-                *(self._failed_dependencies(config) if status.pid is not None else []),
-                *([OUTDATED_TEXT] if status.outdated else []),
-                *self._workers.get_reasons(worker_id),
-            ),
+            reasons=tuple(reasons),
             pid=status.pid,
             started_at=status.started_at,
             restarts=len(record.restarts.due),
@@ -123,7 +126,7 @@ class GuardCommands:
             cpu_percent=usage.cpu_percent if usage else None,
             adopted=status.adopted,
             host=status.host,
-            recovering=status.pid is None and _is_recovering(worker_id, record, journal),
+            recovering=status.pid is None and _is_recovering(worker_id, record, recovery),
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
@@ -146,36 +149,40 @@ class GuardCommands:
         """Return a status message that names the dependencies the worker is waiting for, if any."""
         if status.pid is not None or record.start_due is None or status.next_start_at is not None:
             return []
-        not_ready = [w for w in config.depends_on if self._workers.get_status(w) is HealthStatus.STARTING]
+        not_ready = [
+            worker_id
+            for worker_id in config.depends_on
+            if self._workers.get_status(worker_id) is HealthStatus.STARTING
+        ]
         return [f"waiting for {', '.join(not_ready)} to become ready"] if not_ready else []
 
     def _failed_dependencies(self, config: WorkerConfig) -> list[str]:
         records = self._state.document.workers
         failed = [
-            w
-            for w in config.depends_on
-            if w in records and records[w].left_out not in ("", LEFT_OUT_FINISHED)
+            worker_id
+            for worker_id in config.depends_on
+            if worker_id in records and records[worker_id].left_out not in ("", LEFT_OUT_FINISHED)
         ]
         return [f"{LEFT_OUT_DEPENDENCY}: {', '.join(failed)}"] if failed else []
 
-    def _recovery_snapshot(self, journal: Journal) -> RecoverySnapshot:
+    def _recovery_snapshot(self, recovery: Recovery) -> RecoverySnapshot:
         def state_of(index: int) -> StepState:
-            if index == journal.at:
+            if index == recovery.at:
                 return StepState.DOING
-            return StepState.DONE if index < journal.at else StepState.TO_DO
+            return StepState.DONE if index < recovery.at else StepState.TO_DO
 
         return RecoverySnapshot(
-            failed=journal.failed,
-            attempt=journal.attempt,
+            failed=recovery.failed,
+            attempt=recovery.attempt,
             max_attempts=self._recovery.settings.max_recovery_attempts,
-            started_at=journal.started_at,
+            started_at=recovery.started_at,
             steps=tuple(
                 [
                     StepSnapshot(_STEP_LABELS[step], state_of(index))
-                    for index, step in enumerate(journal.steps)
+                    for index, step in enumerate(recovery.steps)
                 ]
             ),
-            text=journal.trouble,
+            text=recovery.trouble,
         )
 
     def _tasks_by_worker(self) -> dict[str, list[str]]:
@@ -223,7 +230,10 @@ class GuardCommands:
     def tasks(self) -> Mapping[str, Any]:
         by_worker = self._tasks_by_worker()
         worker_ids = dict.fromkeys([*self._workers.statuses(), *by_worker])
-        return {"workers": {w: by_worker.get(w, []) for w in worker_ids}, "queue": self._state.task_queue()}
+        return {
+            "workers": {worker_id: by_worker.get(worker_id, []) for worker_id in worker_ids},
+            "queue": self._state.task_queue(),
+        }
 
     def failures(self, count: int) -> Sequence[Mapping[str, Any]]:
         return self._reports.latest_summaries(count)
@@ -238,9 +248,9 @@ class GuardCommands:
         return self._event_log.since(after_seq, count)
 
 
-def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None) -> bool:
+def _is_recovering(worker_id: str, record: WorkerRecord, recovery: Recovery | None) -> bool:
     """Whether the worker is scheduled to start, or a recovery in progress may still restart it."""
-    undecided = journal is not None and not journal.restarts_decided and worker_id in journal.stop
+    undecided = recovery is not None and not recovery.restarts_decided and worker_id in recovery.stop
     return record.wanted is not False and (undecided or record.start_due is not None)
 
 

@@ -202,7 +202,8 @@ class ControlServer:
     def _set_listener(self, listener: socket.socket) -> None:
         if self._listener:
             self._listener.close()
-        self._listener, self._socket_inode = listener, _device_and_inode(self.path)
+        self._listener = listener
+        self._socket_inode = _device_and_inode(self.path)
 
     def _register(self) -> None:
         config = str(self._config) if self._config else None
@@ -252,7 +253,10 @@ def handle_request(guard: GuardApi, line: bytes) -> bytes:
 
 
 def _shut_down(connection: socket.socket) -> None:
-    """Unlike ``close``, ``shutdown`` wakes blocked threads and works even if a child inherited the socket."""
+    """End all traffic on a socket, without closing its descriptor.
+
+    Unlike ``close``, ``shutdown`` wakes blocked threads and works even if a child inherited the socket.
+    """
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 

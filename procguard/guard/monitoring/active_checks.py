@@ -8,8 +8,14 @@ when the root becomes idle and when the idle timeout expires.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from procguard.process.health.events import Rules, UrlCheckDone, UrlCheckRule, Usage
+
+
+class _TimedUsage(NamedTuple):
+    at: float
+    usage: Usage
 
 
 class IdleCheck:
@@ -17,8 +23,8 @@ class IdleCheck:
 
     def __init__(self, rules: Rules) -> None:
         self._rules = rules
-        self._last_root_sample: tuple[float, Usage] | None = None
-        self._tree_sample_at_idle_start: tuple[float, Usage] | None = None
+        self._last_root_sample: _TimedUsage | None = None
+        self._tree_sample_at_idle_start: _TimedUsage | None = None
         self._next_tree_sample_at = -math.inf
         """When the tree may next be sampled, if its memory usage was above the idle threshold last time."""
         self.busy = False
@@ -29,29 +35,31 @@ class IdleCheck:
 
     def sample_root(self, usage: Usage | None, now: float) -> bool:
         """Record a sample of the root process, and return whether the whole tree must be sampled."""
-        previous, self._last_root_sample = self._last_root_sample, (now, usage) if usage else None
+        previous = self._last_root_sample
+        self._last_root_sample = _TimedUsage(now, usage) if usage else None
         self.busy = bool(usage and previous and not self._is_idle(previous, usage, now))
         if usage is None or previous is None or self.busy:
             self._tree_sample_at_idle_start = None
             return False
         if self._tree_sample_at_idle_start is None:
             return now >= self._next_tree_sample_at
-        return now >= self._tree_sample_at_idle_start[0] + self._rules.heartbeat_timeout_s
+        return now >= self._tree_sample_at_idle_start.at + self._rules.heartbeat_timeout_s
 
     def sample_tree(self, usage: Usage | None, now: float) -> float | None:
         """Record a sample of the whole tree. Return the idle time if it exceeds the timeout, else None."""
-        before, self._tree_sample_at_idle_start = self._tree_sample_at_idle_start, None
+        before = self._tree_sample_at_idle_start
+        self._tree_sample_at_idle_start = None
         if usage is None:
             return None
         if usage.memory_bytes >= self._rules.memory_threshold_bytes:
             self._next_tree_sample_at = now + self._rules.heartbeat_timeout_s
             return None
-        self._tree_sample_at_idle_start = (now, usage)
+        self._tree_sample_at_idle_start = _TimedUsage(now, usage)
         if before is None or not self._is_idle(before, usage, now):
             return None
-        return now - before[0]
+        return now - before.at
 
-    def _is_idle(self, before: tuple[float, Usage], usage: Usage, now: float) -> bool:
+    def _is_idle(self, before: _TimedUsage, usage: Usage, now: float) -> bool:
         at, earlier = before
         cpu_s = usage.cpu_s - earlier.cpu_s
         return (

@@ -301,7 +301,7 @@ class ProcessMonitor:
                 self._inbox.post_initial(worker_id, ProcessStart(status.pid, status.started_at))
 
     def _on_worker_event(self, event: WorkerEvent) -> None:
-        """Called on the process manager's loop."""
+        """Queue a worker's start or exit for the monitor. Called on the process manager's loop."""
         if (message := from_worker_event(event)) is not None:
             self._post(event.worker_id, message)
 
@@ -337,10 +337,12 @@ class ProcessMonitor:
         is_stalled = stalled_s > self._stall_threshold_s
         if is_stalled:
             _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
-        if polls := now >= self._next_poll_at:
+        is_poll_due = now >= self._next_poll_at
+        if is_poll_due:
             self._next_poll_at = now + self._stall_threshold_s
-            is_stalled |= running.notify.repair(running.loop, partial(self._receive, running.notify))
-        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, poll_processes=polls)
+            if running.notify.repair(running.loop, partial(self._receive, running.notify)):
+                is_stalled = True  # no heartbeat could arrive while the socket file was missing
+        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, poll_processes=is_poll_due)
         self._publish_changes(changes)
         failed = [
             failure

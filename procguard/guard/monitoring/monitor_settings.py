@@ -20,7 +20,10 @@ NOTIFY_WORKER_TYPE = "notify"
 
 @dataclass(frozen=True, slots=True)
 class MonitorSettings:
-    """Times are in seconds, and thresholds in percent. Raises ``UsageError`` for invalid values."""
+    """The validated arguments of ``ProcessMonitor``, which describes them.
+
+    Times are in seconds, and thresholds in percent. Raises ``UsageError`` for invalid values.
+    """
 
     monitoring_interval: float
     heartbeat_timeout: float
@@ -35,9 +38,11 @@ class MonitorSettings:
                 if not isinstance(value, bool):
                     raise UsageError(f"zombie_detection: {value!r} must be True or False")
                 continue
-            number = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
+            is_number = (
+                isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
+            )
             is_time = setting.name in ("monitoring_interval", "heartbeat_timeout")
-            if not number or value < 0 or (is_time and value == 0):
+            if not is_number or value < 0 or (is_time and value == 0):
                 wanted = "seconds, such as 1.0" if is_time else "percent, such as 1.0"
                 raise UsageError(f"{setting.name}: {value!r} is invalid; use a positive number of {wanted}")
 

@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from procguard.config.worker import WorkerConfig
 from procguard.guard.monitoring.failure_delivery import FailureDetails
@@ -49,13 +49,19 @@ StatusChange: TypeAlias = tuple[str, HealthStatus, tuple[str, ...]]
 Message: TypeAlias = Event | ProcessStart | ProcessExit
 
 
+class _Posted(NamedTuple):
+    at: float
+    worker_id: str
+    message: Message
+
+
 class Inbox:
     """Collects and timestamps messages from other threads. Senders never wait for the monitor."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._messages: list[tuple[float, str, Message]] = []
+        self._messages: list[_Posted] = []
         self._heartbeats: dict[str, float] = {}
         self._has_process_event: set[str] = set()
 
@@ -63,7 +69,7 @@ class Inbox:
         with self._lock:
             if isinstance(message, ProcessStart | ProcessExit):
                 self._has_process_event.add(worker_id)
-            self._messages.append((self._clock(), worker_id, message))
+            self._messages.append(_Posted(self._clock(), worker_id, message))
 
     def post_initial(self, worker_id: str, start: ProcessStart) -> None:
         """Post a start message for a process that was found already running.
@@ -72,22 +78,22 @@ class Inbox:
         """
         with self._lock:
             if worker_id not in self._has_process_event:
-                self._messages.append((self._clock(), worker_id, start))
+                self._messages.append(_Posted(self._clock(), worker_id, start))
 
     def heartbeat(self, worker_id: str) -> None:
         with self._lock:
             self._heartbeats[worker_id] = self._clock()
 
-    def drain(self) -> list[tuple[float, str, Message]]:
+    def drain(self) -> list[_Posted]:
         """Remove and return all messages in arrival order.
 
         Order matters, because a heartbeat sent before a worker's restart must not count for its new process.
         """
         with self._lock:
             messages, self._messages = self._messages, []
-            messages += [(at, worker_id, Heartbeat()) for worker_id, at in self._heartbeats.items()]
+            messages += [_Posted(at, worker_id, Heartbeat()) for worker_id, at in self._heartbeats.items()]
             self._heartbeats = {}
-        return sorted(messages, key=lambda pair: pair[0])
+        return sorted(messages, key=lambda posted: posted.at)
 
 
 class MonitoredWorkers:
@@ -120,10 +126,11 @@ class MonitoredWorkers:
         self._health = HealthTable()
         self._workers: dict[str, WatchedWorker] = {}
         self._worker_of_pid: dict[int, str] = {}
-        self._early_messages: dict[str, tuple[float, Message]] = {}
+        self._early_messages: dict[str, _Posted] = {}
         """The latest start or exit message of each worker that has yet to be registered, kept for replay."""
         self._unmatched_datagrams = UnmatchedDatagrams()
         self._reporters: dict[int, str] = {}
+        """Maps the PID of each process that has sent a progress report to its worker ID."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.with_heartbeat_timer: set[str] = set()
@@ -151,7 +158,7 @@ class MonitoredWorkers:
                     if process is not None:
                         self._on_process_start(worker_id, process, self._clock())
             if known is None and (early := self._early_messages.pop(worker_id, None)) is not None:
-                self._receive(worker_id, early[1], early[0])
+                self._receive(worker_id, early.message, early.at)
             if pid is not None:
                 self._on_process_start(worker_id, ProcessStart(pid), self._clock())
 
@@ -220,9 +227,8 @@ class MonitoredWorkers:
         """
         with self._lock:
             self._read_inbox()
-            for pid in [pid for pid in self._reporters if poll_processes and proc.state_of(pid) in "TX"]:
-                if (worker_id := self._reporters.pop(pid)) in self._workers:
-                    self._step(worker_id, Reported(pid, Report(pid, is_state=True)), now)
+            if poll_processes:
+                self._forget_halted_reporters(now)
             if reset_deadlines:
                 self._health.restart_deadlines(now)
             for worker_id, effect in self._health.tick(now):
@@ -231,12 +237,20 @@ class MonitoredWorkers:
             changed, self._changed = self._changed, {}
             return failed, [(name, status, tuple(self.reasons(name))) for name, status in changed.items()]
 
+    def _forget_halted_reporters(self, now: float) -> None:
+        """Clear the reported state, such as a pause, of each process that is suspended or has exited."""
+        halted = [pid for pid in self._reporters if proc.state_of(pid) in "TX"]
+        for pid in halted:
+            worker_id = self._reporters.pop(pid)
+            if worker_id in self._workers:
+                self._step(worker_id, Reported(pid, Report(pid, is_state=True)), now)
+
     def _read_inbox(self) -> None:
         for at, worker_id, event in self._inbox.drain():
             if worker_id in self._workers:
                 self._receive(worker_id, event, at)
             elif isinstance(event, (ProcessStart, ProcessExit)):
-                self._early_messages[worker_id] = (at, event)
+                self._early_messages[worker_id] = _Posted(at, worker_id, event)
 
     def _receive(self, worker_id: str, event: Message, at: float) -> None:
         if isinstance(event, ProcessStart):

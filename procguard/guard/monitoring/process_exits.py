@@ -50,6 +50,7 @@ def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
 
 
 def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
+    """Describe the exit of a process, with the status from whichever kernel interface still has it."""
     status = None
     stat = None
     with contextlib.suppress(OSError):  # out of file descriptors
@@ -66,7 +67,7 @@ def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
 
 
 def _process_exit(exit_: Exit, *, defunct: bool = False) -> ProcessExit:
-    """``defunct`` means that the process has not been reaped yet."""
+    """Pair an exit with its health event. ``defunct`` means that the process has not been reaped yet."""
     never_started = exit_.kind is ExitKind.ERROR and exit_.code is None
     text = exit_.text or exit_.kind.value
     return ProcessExit(Ended(exit_.kind in REPORTED_EXIT_KINDS, text, defunct, never_started), exit_)

@@ -77,6 +77,8 @@ _STATUS = {
 
 
 class WorkerHealth:
+    """The health of one worker, across all the processes that are started for it."""
+
     def __init__(self, rules: Rules) -> None:
         self.rules = rules
         self.pid: int | None = None
@@ -213,6 +215,7 @@ class WorkerHealth:
         return self._record_activity(Cause.NO_HEARTBEAT, Cause.IDLE)
 
     def _record_activity(self, *cleared_causes: Cause) -> tuple[Effect, ...]:
+        """Restart idle detection, and clear the worker's failure if it has one of these causes."""
         self._idle.restart()
         if self.failure is None or self.failure.cause not in cleared_causes:
             return ()
@@ -241,7 +244,8 @@ class WorkerHealth:
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
         effects: tuple[Effect, ...] = ()
-        self._start_period_handled |= now >= self._start_ends_at()
+        if now >= self._start_ends_at():
+            self._start_period_handled = True
         if _is_due(self._heartbeat_due(), now):
             text = f"no heartbeat for {self._heartbeat_timeout_s:.1f} s"
             effects += self._fail(Cause.NO_HEARTBEAT, text)
@@ -335,11 +339,9 @@ class WorkerHealth:
         number = url.next(now)
         if number is not None:
             return (CheckUrl(number),)
-        return (
-            self._url_checked(url.time_out(count_failure=self._should_count_url_failures(now)))
-            if url.stuck
-            else ()
-        )
+        if url.stuck:  # each check that a stuck request prevents counts as another timeout
+            return self._url_checked(url.time_out(count_failure=self._should_count_url_failures(now)))
+        return ()
 
     def _should_count_url_failures(self, now: float) -> bool:
         started = now >= self._start_ends_at()

@@ -35,12 +35,16 @@ def diff_workers(
     Args:
         outdated: workers that count as changed in any case, because they still use an older configuration.
     """
-    changed = [w for w in after if w not in before or before[w] != after[w] or w in outdated]
+    changed = [
+        worker_id
+        for worker_id in after
+        if worker_id not in before or before[worker_id] != after[worker_id] or worker_id in outdated
+    ]
     return WorkerChanges(
-        started=tuple([w for w in changed if w not in running]),
-        restarted=tuple([w for w in changed if w in running]),
-        stopped=tuple([w for w in before if w not in after]),
-        unchanged=tuple([w for w in after if w not in changed]),
+        started=tuple([worker_id for worker_id in changed if worker_id not in running]),
+        restarted=tuple([worker_id for worker_id in changed if worker_id in running]),
+        stopped=tuple([worker_id for worker_id in before if worker_id not in after]),
+        unchanged=tuple([worker_id for worker_id in after if worker_id not in changed]),
     )
 
 

@@ -127,9 +127,15 @@ class DesiredState:
         now = self._clock.now()
 
         def change(document: Document) -> Document:
-            old = {w: document.workers.get(w, WorkerRecord()) for w in (*removed, *changed)}
-            new = {w: replace(old[w], wanted=False, start_due=None) for w in removed}
-            new |= {w: WorkerRecord(wanted=True, start_due=now, fields=old[w].fields) for w in changed}
+            old = {
+                worker_id: document.workers.get(worker_id, WorkerRecord())
+                for worker_id in (*removed, *changed)
+            }
+            new = {worker_id: replace(old[worker_id], wanted=False, start_due=None) for worker_id in removed}
+            new |= {
+                worker_id: WorkerRecord(wanted=True, start_due=now, fields=old[worker_id].fields)
+                for worker_id in changed
+            }
             return with_workers(document, new)
 
         self._state.update_anyway(change, durable=True)
@@ -153,7 +159,7 @@ class DesiredState:
         )
         records = self._state.document.workers
         now = self._clock.now()
-        due = {w: records[w].start_due or now if w in records else now for w in requested}
+        due = {worker_id: records.get(worker_id, WorkerRecord()).start_due or now for worker_id in requested}
 
         def failed(worker_id: str, error: str) -> None:
             _log.error("Worker %s %s", worker_id, error)
@@ -163,18 +169,29 @@ class DesiredState:
 
         self.start_queue.add(due, now + self._dependency_timeout_s, failed)
         self.start_queue.advance()
-        self.clear_start_due([w for w in requested if due[w] <= now and w not in self.start_queue])
+        self.clear_start_due(
+            [
+                worker_id
+                for worker_id in requested
+                if due[worker_id] <= now and worker_id not in self.start_queue
+            ]
+        )
         return dict(errors)
 
     def create_tasks(self, worker_ids: Iterable[str]) -> None:
         """Create these workers' configured tasks. Existing tasks stay with their current workers."""
-        configured = {w: config.tasks for w in worker_ids if (config := self._workers.config_of(w))}
+        configured = {
+            worker_id: config.tasks
+            for worker_id in worker_ids
+            if (config := self._workers.config_of(worker_id))
+        }
 
         def change(document: Document) -> Document:
             table = task_table(document)
             for worker_id, names in configured.items():
                 for name in names:
-                    table = table if name in table.tasks else tasks.add(table, name, None, worker_id)
+                    if name not in table.tasks:
+                        table = tasks.add(table, name, None, worker_id)
             return document if table.tasks is document.tasks else with_task_table(document, table)
 
         self._state.update_anyway(change, durable=True)
@@ -183,7 +200,9 @@ class DesiredState:
         """Assign orphaned tasks to the starting workers. Returns ``document`` itself if nothing changes."""
         configs = {worker_id: self._workers.config_of(worker_id) for worker_id in starting}
         takers = [worker_id for worker_id, config in configs.items() if config is None or config.takes_tasks]
-        configured = {name: w for w, config in configs.items() if config for name in config.tasks}
+        configured = {
+            name: worker_id for worker_id, config in configs.items() if config for name in config.tasks
+        }
         table = task_table(document)
         given = tasks.assign_orphans(table, starting, takers, configured)
         return document if given is table else with_task_table(document, given)
@@ -228,9 +247,11 @@ class DesiredState:
         """Record that these workers exited successfully. Workers that are running again are skipped."""
         with self._start_lock:
             states = self._workers.states()
-            still = [worker_id for worker_id in worker_ids if states.get(worker_id) is WorkerState.FINISHED]
+            still_finished = [
+                worker_id for worker_id in worker_ids if states.get(worker_id) is WorkerState.FINISHED
+            ]
             self._update_records(
-                still, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None)
+                still_finished, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None)
             )
 
     def close(self) -> None:
@@ -248,7 +269,9 @@ class DesiredState:
         def change(record: WorkerRecord) -> WorkerRecord:
             if record.left_out not in ("", LEFT_OUT_FINISHED):
                 return record
-            due = record.start_due or now if has_live_workers and record.wanted else record.start_due
+            due = record.start_due
+            if has_live_workers and record.wanted:
+                due = due or now
             return replace(record, left_out="", start_due=due)
 
         self._update_records(self._state.document.workers.keys(), change)
@@ -281,19 +304,30 @@ class DesiredState:
         """
         with self._stop_ended:
             # A worker that an operator is stopping must not be stopped twice, or before its dependents.
-            self._stop_ended.wait_for(lambda: not any(among is None or w in among for w in self._stopping))
-            views = {w: view for w, view in self._workers.views().items() if among is None or w in among}
+            self._stop_ended.wait_for(
+                lambda: not any(among is None or worker_id in among for worker_id in self._stopping)
+            )
+            views = {
+                worker_id: view
+                for worker_id, view in self._workers.views().items()
+                if among is None or worker_id in among
+            }
         self._workers.stop(
-            [w for w, view in views.items() if view.is_alive and view.wanted is False], StopReason.OPERATOR
+            [worker_id for worker_id, view in views.items() if view.is_alive and view.wanted is False],
+            StopReason.OPERATOR,
         )
-        still_running = [w for w, view in views.items() if view.is_alive and view.wanted is not False]
+        still_running = [
+            worker_id for worker_id, view in views.items() if view.is_alive and view.wanted is not False
+        ]
         # In case the state file was lost
-        self.create_tasks([w for w in still_running if views[w].wanted is None])
+        self.create_tasks([worker_id for worker_id in still_running if views[worker_id].wanted is None])
         self._update_records(
             still_running, lambda record: replace(record, left_out="", exhausted=False, start_due=None)
         )
         # Remote workers do not stop with the guard, so they may have finished while no guard was running.
-        self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])
+        self.clear_start_due(
+            [worker_id for worker_id, view in views.items() if view.state is WorkerState.FINISHED]
+        )
 
     def missing(self, configured: Collection[str]) -> list[str]:
         """Return the workers that should be running but are not.
@@ -319,9 +353,11 @@ class DesiredState:
         if not any(view.is_alive for view in views.values()):
             return []
         return [
-            w
-            for w in missing
-            if views[w].wanted and views[w].start_due is None and not self._dies_with_guard(w)
+            worker_id
+            for worker_id in missing
+            if views[worker_id].wanted
+            and views[worker_id].start_due is None
+            and not self._dies_with_guard(worker_id)
         ]
 
     # --- completion
@@ -372,8 +408,10 @@ class DesiredState:
         """Apply ``change`` to these workers' records, with at most one disk write."""
 
         def changed(document: Document) -> Document:
-            records = {w: document.workers.get(w, WorkerRecord()) for w in worker_ids}
-            after = {w: new for w, record in records.items() if (new := change(record)) != record}
+            records = {worker_id: document.workers.get(worker_id, WorkerRecord()) for worker_id in worker_ids}
+            after = {
+                worker_id: new for worker_id, record in records.items() if (new := change(record)) != record
+            }
             return with_workers(document, after) if after else document
 
         self._state.update_anyway(changed, durable=True)

@@ -81,7 +81,9 @@ class RecoveryOutcome(NamedTuple):
         delayed = [
             f"{worker_id} restarts in {format_duration(delay_s)}" for worker_id, delay_s in self.delays_s
         ]
-        return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
+        return delayed + [
+            f"{worker_id} restarts when its dependencies are ready" for worker_id in self.deferred
+        ]
 
     def __bool__(self) -> bool:
         return self.kind not in (OutcomeKind.GAVE_UP, OutcomeKind.DISABLED, OutcomeKind.INTERRUPTED)
@@ -152,7 +154,7 @@ class FailureQueue:
         if not reports:
             return {}
         views = self._workers.views()
-        now_pids = self._workers.pids()
+        current_pids = self._workers.pids()
         failed: dict[str, Stop] = {}
         for report in reports:
             for worker_id, pid in report.pids.items():
@@ -164,11 +166,9 @@ class FailureQueue:
                     or view.state is WorkerState.WAITING
                 ):
                     continue
-                if (
-                    worker_id in self._start_queue or self.replacing[worker_id]
-                ):  # the worker is already being restarted
-                    continue
-                if not view.is_alive or now_pids.get(worker_id) == pid:
+                if worker_id in self._start_queue or self.replacing[worker_id]:
+                    continue  # the worker is already being restarted
+                if not view.is_alive or current_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)
                     stop = Stop(StopReason.RECOVERY) if why is None else Stop(StopReason.WATCHDOG, why)
                     failed.setdefault(worker_id, stop)

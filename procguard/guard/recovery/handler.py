@@ -244,17 +244,19 @@ class FailureHandler:
 
         ``finished`` means that the workers exited cleanly instead of failing.
         """
-        now_pids = self._workers.pids()
+        current_pids = self._workers.pids()
         requested = _unique(worker_ids)
-        known = [worker_id for worker_id in requested if worker_id in now_pids]
-        if unknown := [worker_id for worker_id in requested if worker_id not in now_pids]:
+        known = [worker_id for worker_id in requested if worker_id in current_pids]
+        if unknown := [worker_id for worker_id in requested if worker_id not in current_pids]:
             error = (
                 f"failed_workers: {', '.join(map(repr, unknown))}: not registered with the process manager"
             )
             if not known:
                 raise UsageError(f"{error}; call register_worker_config first")
             _log.error("%s", error)
-        report = FailureReport({w: pids.get(w, now_pids[w]) for w in known}, hung, finished)
+        report = FailureReport(
+            {worker_id: pids.get(worker_id, current_pids[worker_id]) for worker_id in known}, hung, finished
+        )
         if self.gave_up or self._closing.is_set():
             report.outcome = self._rejected_outcome()
         elif not self.settings.enable_auto_recovery:
@@ -377,7 +379,11 @@ class FailureHandler:
                 # While these workers were stopping, a recovery may have marked some as permanently failed.
                 views = self._workers.views()
                 due = [
-                    w for w in requested if w in views and w not in errors and not views[w].failed_permanently
+                    worker_id
+                    for worker_id in requested
+                    if worker_id in views
+                    and worker_id not in errors
+                    and not views[worker_id].failed_permanently
                 ]
                 desired.start(due, errors.__setitem__)
 
@@ -388,9 +394,19 @@ class FailureHandler:
                 prepare(desired)
                 start(desired, ())
         views = self._workers.views()
-        failed = {*errors, *(w for w in requested if self.gave_up or w in self._desired.start_queue)}
-        failed.update(w for w in requested if w not in views or views[w].failed_permanently)
-        return {w: w not in failed and self._desired.is_wanted(w) for w in requested}
+        failed = {
+            *errors,
+            *(worker_id for worker_id in requested if self.gave_up or worker_id in self._desired.start_queue),
+        }
+        failed.update(
+            worker_id
+            for worker_id in requested
+            if worker_id not in views or views[worker_id].failed_permanently
+        )
+        return {
+            worker_id: worker_id not in failed and self._desired.is_wanted(worker_id)
+            for worker_id in requested
+        }
 
     def replace_workers(
         self,
@@ -478,13 +494,15 @@ class FailureHandler:
         """Bring reconnected remote workers back to their desired state. Waits for any recovery to end."""
         with self._hold_recovery_lock():
             with self._lock:
-                back = {*worker_ids, *self._reconnected}
+                reconnected = {*worker_ids, *self._reconnected}
                 self._reconnected = set()
             if self.gave_up is not None:  # recovery has given up, so no worker may run
-                self._workers.stop(back, StopReason.GAVE_UP)
+                self._workers.stop(reconnected, StopReason.GAVE_UP)
             elif not self._closing.is_set():
-                self._desired.reconcile(back)
-                self._desired.start([w for w in self._desired.missing(()) if w in back])
+                self._desired.reconcile(reconnected)
+                self._desired.start(
+                    [worker_id for worker_id in self._desired.missing(()) if worker_id in reconnected]
+                )
 
     def _restart_finished(self, worker_id: str) -> None:
         with suppress(UsageError):  # the worker was removed from the configuration
@@ -546,7 +564,7 @@ class FailureHandler:
     def _publish(self, outcome: RecoveryOutcome) -> None:
         if outcome.left_out and outcome.kind is not OutcomeKind.GAVE_UP:
             out = "; ".join(f"{worker_id} not restarted: {why}" for worker_id, why in outcome.left_out)
-            _log.warning("R%s; %s", outcome.text[1:], out)
+            _log.warning("R%s; %s", outcome.text[1:], out)  # capitalizes "recovery of ..."
             pids = self._workers.pids()
             failed = dict(outcome.left_out).keys()
             for worker_id, dependencies in self._workers.dependencies().items():
@@ -584,6 +602,7 @@ class FailureHandler:
 
     @contextmanager
     def _hold_recovery_lock(self) -> Iterator[None]:
+        """Hold the recovery lock during the block, and then wait for the starts that the block has queued."""
         if in_hook():
             raise UsageError(
                 "a recovery hook cannot wait for its own recovery; call this from another thread"

@@ -61,8 +61,8 @@ class Hooks:
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables for a worker's start. Adapter exceptions propagate."""
         environment: dict[str, str] = {}
-        for of in self._environments:
-            environment |= of(worker_id)
+        for environment_of in self._environments:
+            environment |= environment_of(worker_id)
         return environment
 
     def before_stop(self, worker_ids: Sequence[str], deadline: float) -> None:

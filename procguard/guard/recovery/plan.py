@@ -3,7 +3,7 @@
 The *guard* is ProcGuard's process supervisor, and a *task* is a unit of work that it assigns to a worker. A
 recovery is a sequence of *steps*, such as stopping the workers. They are unrelated to training steps.
 
-The guard saves each recovery's progress in a *journal*. After a crash, the next guard repeats the unfinished
+The guard saves its progress in a ``Recovery`` record. After a crash, the next guard repeats the unfinished
 step, so every step must be safe to repeat.
 
 A task never runs on two workers: its old and new owners both exit before it is reassigned, and neither
@@ -101,7 +101,7 @@ class WorkerView(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Journal:
+class Recovery:
     """A recovery's plan and progress."""
 
     number: int
@@ -154,7 +154,7 @@ class Decision(NamedTuple):
     them to be applied twice.
     """
 
-    journal: Journal
+    recovery: Recovery
     moves: tuple[Move, ...]
     start_times: Mapping[str, float]
     """When to start each worker, in monotonic seconds."""
@@ -164,7 +164,7 @@ class Decision(NamedTuple):
     """The workers that stay stopped and have reached their restart limit."""
 
 
-def new_journal(
+def new_recovery(
     number: int,
     failed: Iterable[str],
     views: Mapping[str, WorkerView],
@@ -176,100 +176,146 @@ def new_journal(
     wait_until_ready: bool = False,
     context: Mapping[str, Any] | None = None,
     finished: bool = False,
-) -> Journal:
-    """Return the journal of a new recovery. Set ``finished`` if the workers in ``failed`` exited cleanly."""
+) -> Recovery:
+    """Plan a new recovery. Set ``finished`` if the workers in ``failed`` exited cleanly."""
     steps = [Step.STOP, Step.RESTART]
-    steps = [Step.CHECKPOINT, *steps] if with_checkpoint else steps
-    steps += [Step.READY] if wait_until_ready else []
-    steps += [Step.RESUME] if with_checkpoint else []
-    empty = Journal(number, (), (), tuple(steps), 0, 1, started_at, rules.stop_all, rules.reassign)
-    return with_failures(replace(empty, context=context, finished=finished), failed, views, table)
+    if wait_until_ready:
+        steps.append(Step.READY)
+    if with_checkpoint:
+        steps = [Step.CHECKPOINT, *steps, Step.RESUME]
+    empty = Recovery(
+        number,
+        failed=(),
+        stop=(),
+        steps=tuple(steps),
+        started_at=started_at,
+        stop_all=rules.stop_all,
+        reassign=rules.reassign,
+        context=context,
+        finished=finished,
+    )
+    return with_failures(empty, failed, views, table)
 
 
 def with_failures(
-    journal: Journal, failed: Iterable[str], views: Mapping[str, WorkerView], table: TaskTable
-) -> Journal:
-    """Return the journal with these failures added. Call it only while ``restarts_decided`` is False.
+    recovery: Recovery, failed: Iterable[str], views: Mapping[str, WorkerView], table: TaskTable
+) -> Recovery:
+    """Return the recovery with these failures added. Call it only while ``restarts_decided`` is False.
 
     Workers that will receive a failed worker's tasks are stopped too, because tasks are passed at startup.
     """
-    assert not journal.restarts_decided, "a later failure belongs to the next recovery"
-    all_failed = tuple(dict.fromkeys([*journal.failed, *failed]))
-    stop = set(all_failed) | set(journal.stop)
+    assert not recovery.restarts_decided, "a later failure belongs to the next recovery"
+    all_failed = tuple(dict.fromkeys([*recovery.failed, *failed]))
+    stop = set(all_failed) | set(recovery.stop)
     healthy = {worker_id for worker_id, view in views.items() if view.should_run} - set(all_failed)
-    if journal.stop_all:
+    if recovery.stop_all:
         stop |= healthy
-    elif journal.reassign:
-        takers = {w for w in healthy if views[w].takes_tasks and views[w].can_move_tasks}
-        losers = [w for w in all_failed if w not in views or views[w].can_move_tasks]
-        stop |= {move.target for move in plan_moves(table, losers, takers) if move.target is not None}
-    return replace(journal, failed=all_failed, stop=tuple(sorted(stop)))
+    elif recovery.reassign:
+        takers = {
+            worker_id
+            for worker_id in healthy
+            if views[worker_id].takes_tasks and views[worker_id].can_move_tasks
+        }
+        givers = [
+            worker_id for worker_id in all_failed if worker_id not in views or views[worker_id].can_move_tasks
+        ]
+        stop |= {move.target for move in plan_moves(table, givers, takers) if move.target is not None}
+    return replace(recovery, failed=all_failed, stop=tuple(sorted(stop)))
 
 
 def rewind_to_stop_step(
-    journal: Journal, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
-) -> Journal:
-    """Rewind the journal to the stop step, to include workers that failed after that step."""
-    counted = tuple([worker_id for worker_id in journal.failed if worker_id not in failed])
-    back = replace(journal, at=journal.steps.index(Step.STOP), counted=counted)
+    recovery: Recovery, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
+) -> Recovery:
+    """Rewind the recovery to the stop step, to include workers that failed after that step."""
+    counted = tuple([worker_id for worker_id in recovery.failed if worker_id not in failed])
+    back = replace(recovery, at=recovery.steps.index(Step.STOP), counted=counted)
     return with_failures(back, failed, views, table)
 
 
 def decide_restarts(
-    journal: Journal,
+    recovery: Recovery,
     views: Mapping[str, WorkerView],
     table: TaskTable,
     now: float,
     jitter: Callable[[], float],
     unkillable: Collection[str] = (),
 ) -> Decision:
-    """Decide restarts and task moves after the workers in ``journal.stop`` have exited.
+    """Decide restarts and task moves after the workers in ``recovery.stop`` have exited.
 
     Workers in ``unkillable`` are not restarted.
+
+    Healthy workers restart without a backoff, and each failed worker follows its restart policy. With task
+    reassignment, the failed workers (the *givers*) pass their tasks to healthy ones (the *takers*), and a
+    worker that has given tasks away stays down. Without a healthy taker, only the failed workers that cannot
+    restart give their tasks away, to those that can or else to the queue.
+
+    A recovery that stops all workers is hopeless if one has reached its restart limit, unless a healthy
+    worker can take its tasks.
     """
-    failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
-    decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, jitter()) for w in failed}
+    failed = [
+        worker_id
+        for worker_id in recovery.failed
+        if worker_id in views and worker_id not in recovery.counted and worker_id not in unkillable
+    ]
+    decisions = {
+        worker_id: decide_restart(views[worker_id].restarts, views[worker_id].policy, now, jitter())
+        for worker_id in failed
+    }
     restartable = {
-        w
-        for w in failed
-        if decisions[w].delay_s is not None and views[w].may_restart and _is_wanted(views[w])
+        worker_id
+        for worker_id in failed
+        if decisions[worker_id].delay_s is not None
+        and views[worker_id].may_restart
+        and _is_wanted(views[worker_id])
     }
-    others = set(journal.stop) - set(failed) - set(unkillable)
-    healthy = {w for w in others if w in views and views[w].should_run}
-    takers = {w for w in healthy if views[w].takes_tasks and views[w].can_move_tasks}
+    others = set(recovery.stop) - set(failed) - set(unkillable)
+    healthy = {worker_id for worker_id in others if worker_id in views and views[worker_id].should_run}
+    takers = {
+        worker_id for worker_id in healthy if views[worker_id].takes_tasks and views[worker_id].can_move_tasks
+    }
     moves: tuple[Move, ...] = ()
-    if journal.reassign:
-        losers = {w for w in failed if views[w].can_move_tasks}
-        restartable_takers = {w for w in restartable & losers if views[w].takes_tasks}
-        lose, gain = (losers, takers) if takers else (losers - restartable, restartable_takers)
-        moves = plan_moves(table, lose, gain)
-    losers = {move.source for move in moves}
-    left_out = {w: "it could not be killed" for w in unkillable if w in journal.failed}
-    left_out |= {
-        w: _left_out_reason(views[w], decisions[w], [m for m in moves if m.source == w])
-        for w in failed
-        if (w not in restartable or w in losers) and _is_wanted(views[w])
+    if recovery.reassign:
+        givers = {worker_id for worker_id in failed if views[worker_id].can_move_tasks}
+        restartable_takers = {worker_id for worker_id in restartable & givers if views[worker_id].takes_tasks}
+        if takers:
+            moves = plan_moves(table, givers, takers)
+        else:
+            moves = plan_moves(table, givers - restartable, restartable_takers)
+    givers = {move.source for move in moves}
+    left_out = {
+        worker_id: "it could not be killed" for worker_id in unkillable if worker_id in recovery.failed
     }
-    limited = {w for w, decision in decisions.items() if decision.delay_s is None and views[w].may_restart}
+    left_out |= {
+        worker_id: _left_out_reason(
+            views[worker_id], decisions[worker_id], [move for move in moves if move.source == worker_id]
+        )
+        for worker_id in failed
+        if (worker_id not in restartable or worker_id in givers) and _is_wanted(views[worker_id])
+    }
+    limited = {
+        worker_id
+        for worker_id, decision in decisions.items()
+        if decision.delay_s is None and views[worker_id].may_restart
+    }
     exhausted = frozenset(limited & left_out.keys())
-    start_times = {w: max(now, views[w].start_due or now) for w in healthy}
+    start_times = {worker_id: max(now, views[worker_id].start_due or now) for worker_id in healthy}
     restarts = {}
     for worker_id, decision in decisions.items():
         if decision.delay_s is None:
             restarts[worker_id] = decision.restarts
-        elif worker_id in restartable - losers:
+        elif worker_id in restartable - givers:
             restarts[worker_id] = decision.restarts
             start_times[worker_id] = now + decision.delay_s
-    stuck = [] if journal.reassign and takers else sorted(exhausted)
+    stuck = [] if recovery.reassign and takers else sorted(exhausted)
     return Decision(
-        journal=replace(
-            journal,
-            at=journal.steps.index(Step.RESTART),
-            moves=(*journal.moves, *moves),
+        recovery=replace(
+            recovery,
+            at=recovery.steps.index(Step.RESTART),
+            moves=(*recovery.moves, *moves),
             start=tuple(sorted(start_times)),
-            left_out=tuple(sorted({**dict(journal.left_out), **left_out}.items())),
-            counted=journal.failed,
-            hopeless=f"{stuck[0]} {left_out[stuck[0]]}" if stuck and journal.stop_all else "",
+            left_out=tuple(sorted({**dict(recovery.left_out), **left_out}.items())),
+            counted=recovery.failed,
+            hopeless=f"{stuck[0]} {left_out[stuck[0]]}" if stuck and recovery.stop_all else "",
         ),
         moves=moves,
         start_times=start_times,
@@ -279,14 +325,14 @@ def decide_restarts(
     )
 
 
-def next_step(journal: Journal) -> Journal:
-    return replace(journal, at=journal.at + 1)
+def next_step(recovery: Recovery) -> Recovery:
+    return replace(recovery, at=recovery.at + 1)
 
 
-def next_attempt(journal: Journal, trouble: str, *, from_stop_step: bool) -> Journal:
-    """Return the journal for a retry after an error. ``trouble`` is the error message."""
-    at = journal.steps.index(Step.STOP) if from_stop_step else journal.at
-    return replace(journal, attempt=journal.attempt + 1, trouble=trouble, at=at)
+def next_attempt(recovery: Recovery, trouble: str, *, from_stop_step: bool) -> Recovery:
+    """Return the recovery for a retry after an error. ``trouble`` is the error message."""
+    at = recovery.steps.index(Step.STOP) if from_stop_step else recovery.at
+    return replace(recovery, attempt=recovery.attempt + 1, trouble=trouble, at=at)
 
 
 def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[str]]) -> list[list[str]]:
@@ -298,9 +344,9 @@ def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[s
     needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in sorted(starting)}
     groups: list[list[str]] = []
     while needs:
-        group = [w for w, needed in needs.items() if not needed & needs.keys()] or list(needs)
+        group = [worker_id for worker_id, needed in needs.items() if not needed & needs.keys()] or list(needs)
         groups.append(group)
-        needs = {w: needed for w, needed in needs.items() if w not in group}
+        needs = {worker_id: needed for worker_id, needed in needs.items() if worker_id not in group}
     return groups
 
 
@@ -324,7 +370,9 @@ def max_stop_duration(timeouts_s: Mapping[str, float], depends_on: Mapping[str, 
     exits: dict[str, float] = {}
     # Sorting by the number of dependents visits each worker after all of its dependents.
     for worker_id in sorted(dependents, key=lambda name: len(dependents[name])):
-        exits[worker_id] = timeouts_s[worker_id] + max((exits[w] for w in dependents[worker_id]), default=0)
+        exits[worker_id] = timeouts_s[worker_id] + max(
+            (exits[other_id] for other_id in dependents[worker_id]), default=0
+        )
     return max(exits.values(), default=0)
 
 

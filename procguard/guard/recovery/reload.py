@@ -49,12 +49,15 @@ class ReloadResult(NamedTuple):
     """Changed keys that take effect only after a guard restart."""
 
     def __str__(self) -> str:
-        by_what: dict[str, list[str]] = {}
+        workers_by_action: dict[str, list[str]] = {}
         for worker_id, what in self.workers.items():
             if worker_id not in self.troubles:
-                by_what.setdefault(what, []).append(worker_id)
-        by_what.pop("unchanged", None)
-        return "; ".join(f"{what} {', '.join(ids)}" for what, ids in by_what.items()) or "no workers changed"
+                workers_by_action.setdefault(what, []).append(worker_id)
+        workers_by_action.pop("unchanged", None)
+        return (
+            "; ".join(f"{what} {', '.join(ids)}" for what, ids in workers_by_action.items())
+            or "no workers changed"
+        )
 
     def log(self) -> None:
         _log.info("Configuration reloaded: %s", self)
@@ -91,7 +94,8 @@ class Reload:
         A stopped worker is started only if its settings changed. Call ``finish`` afterward, unless the guard
         is shutting down. In that case, the next guard completes the reload.
         """
-        fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
+        settings_before = before.model_dump(exclude={"workers"})
+        settings_after = after.model_dump(exclude={"workers"})
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
         errors: dict[str, str] = {}
         configs = {worker.worker_id: worker for worker in after.workers}
@@ -109,7 +113,10 @@ class Reload:
             unkillable = self._apply_change(desired, change, configs)
             errors.update(dict.fromkeys(sorted(unkillable), "could not be stopped"))
             self._update_adapter(before, after)
-            desired.start([w for w in change.to_start if w not in unkillable], errors.__setitem__)
+            desired.start(
+                [worker_id for worker_id in change.to_start if worker_id not in unkillable],
+                errors.__setitem__,
+            )
 
         self._recovery.replace_workers(prepare, StopReason.RELOAD, start)
         records = self._state.document.workers
@@ -119,10 +126,11 @@ class Reload:
         actions = {worker_id: what for what, ids in change._asdict().items() for worker_id in ids}
         return ReloadResult(
             workers={
-                w: actions[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)
+                worker_id: actions[worker_id]
+                for worker_id in (*[worker.worker_id for worker in after.workers], *change.stopped)
             },
             troubles=errors,
-            needs_restart=tuple(changed_keys(fixed[0], fixed[1])),
+            needs_restart=tuple(changed_keys(settings_before, settings_after)),
         )
 
     def resume(self, desired: DesiredState) -> None:
@@ -137,7 +145,11 @@ class Reload:
         _log.warning("Resuming a reload that the previous guard did not finish")
         now = time.monotonic()
         records = self._state.document.workers
-        due = [w for w, record in records.items() if record.start_due is not None and record.start_due <= now]
+        due = [
+            worker_id
+            for worker_id, record in records.items()
+            if record.start_due is not None and record.start_due <= now
+        ]
         configs = dict(self._configs)
         self._apply_change(desired, self._diff_configs(configs, due), configs)
 
@@ -153,8 +165,12 @@ class Reload:
         return diff_workers(
             self._configs,
             after,
-            running=[w for w, status in statuses.items() if status.state in ALIVE_STATES],
-            outdated=[w for w, status in statuses.items() if status.outdated or w in treat_as_outdated],
+            running=[worker_id for worker_id, status in statuses.items() if status.state in ALIVE_STATES],
+            outdated=[
+                worker_id
+                for worker_id, status in statuses.items()
+                if status.outdated or worker_id in treat_as_outdated
+            ],
         )
 
     def _apply_change(
@@ -187,10 +203,18 @@ class Reload:
 
     def _forget_removed(self) -> None:
         with contextlib.suppress(StateError):  # StateManager has already logged the write error
-            known = [w for w in self._state.document.workers if self._worker_exists(w)]
+            known = [
+                worker_id for worker_id in self._state.document.workers if self._worker_exists(worker_id)
+            ]
             statuses = self._manager.statuses()
-            starting = [w for w in self._configs if w in statuses and statuses[w].state not in ALIVE_STATES]
-            new_owners = {task_id: w for w in starting for task_id in self._configs[w].tasks}
+            starting = [
+                worker_id
+                for worker_id in self._configs
+                if worker_id in statuses and statuses[worker_id].state not in ALIVE_STATES
+            ]
+            new_owners = {
+                task_id: worker_id for worker_id in starting for task_id in self._configs[worker_id].tasks
+            }
             forget_removed_workers(self._state, known, self._manager.state_dir, new_owners)
 
     def _update_adapter(self, before: GuardConfig, after: GuardConfig) -> None:
@@ -225,7 +249,9 @@ def forget_removed_workers(
         StateError: the change was applied in memory but could not be saved.
     """
     removed = [
-        w for w, record in state.document.workers.items() if record.wanted is not None and w not in configured
+        worker_id
+        for worker_id, record in state.document.workers.items()
+        if record.wanted is not None and worker_id not in configured
     ]
     if not removed:
         return []

@@ -121,10 +121,14 @@ class StartQueue:
         self.run_scheduled_calls()
         while self._pending:
             views = self._workers.views()
-            unwanted = [w for w in self._pending if w not in views or views[w].wanted is False]
+            unwanted = [
+                worker_id
+                for worker_id in self._pending
+                if worker_id not in views or views[worker_id].wanted is False
+            ]
             self.cancel(unwanted)
             self.reset(unwanted)
-            ready = [w for w in self._pending if self._is_ready(w, views)]
+            ready = [worker_id for worker_id in self._pending if self._is_ready(worker_id, views)]
             if not ready:
                 return
             for worker_id in ready:
@@ -148,7 +152,9 @@ class StartQueue:
             )
         if error := self._start(worker_id, pending.not_before):
             pending.on_error(worker_id, error)
-            for dependent in [w for w, other in self._pending.items() if worker_id in other.predecessors]:
+            for dependent in [
+                other_id for other_id, other in self._pending.items() if worker_id in other.predecessors
+            ]:
                 if not views[dependent].is_alive:
                     self.reset([dependent])
                     error = f"could not be started without {worker_id} (depends_on)"
@@ -163,6 +169,10 @@ class StartQueue:
         ]
 
     def _is_ready(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> bool:
+        """Return whether the worker's wait is over, so that it can be started or skipped.
+
+        This also records which dependencies it waits for. Each one gets its ``start_period`` to become ready.
+        """
         if views[worker_id].is_alive:
             # If the worker's old process is still stopping, keep the worker queued. Starting a new process
             # would block until the old one exits, with the recovery lock held.
@@ -172,7 +182,7 @@ class StartQueue:
         now = self._clock.now()
         if self._permanently_failed(seen.intersection(pending.dependencies), views):
             return True
-        if now < pending.deadline and any(w in self._pending for w in pending.predecessors):
+        if now < pending.deadline and any(worker_id in self._pending for worker_id in pending.predecessors):
             return False
         awaited = []
         for name in pending.dependencies:

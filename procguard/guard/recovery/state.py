@@ -261,7 +261,7 @@ class StateManager:
             task_id: {
                 "worker_id": task.worker_id,
                 "payload": task.payload,
-                "state": "completed" if task.completed else "assigned" if task.worker_id else "queued",
+                "state": _task_state(task),
             }
             for task_id, task in self.document.tasks.items()
         }
@@ -351,14 +351,14 @@ class StateManager:
                 document = self._document
                 number = self._changes_count
                 durable = self._needs_durable_write
-            first = not self.write_error
+            is_first_failure = not self.write_error
             try:
                 self._write(serialize(document), durable)
             except StateError as error:
                 self.write_error = str(error)
-                if first:
+                if is_first_failure:
                     _log.error("%s; continuing with the state in memory and retrying", error)
-                if first or always_raise:
+                if is_first_failure or always_raise:
                     raise
                 return
             with self._lock:
@@ -409,6 +409,12 @@ def with_task_table(document: Document, table: TaskTable) -> Document:
 
 def with_workers(document: Document, changed: Mapping[str, WorkerRecord]) -> Document:
     return replace(document, workers={**document.workers, **changed})
+
+
+def _task_state(task: tasks.Task) -> str:
+    if task.completed:
+        return "completed"
+    return "assigned" if task.worker_id else "queued"
 
 
 def _state_of(document: Document, worker_id: str) -> dict[str, Any]:

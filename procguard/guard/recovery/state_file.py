@@ -27,7 +27,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from procguard.errors import StateError
 from procguard.guard.recovery import tasks
-from procguard.guard.recovery.plan import Journal, Step
+from procguard.guard.recovery.plan import Recovery, Step
 from procguard.guard.recovery.tasks import Task
 from procguard.process.restart_policy import RestartHistory
 from procguard.system.after_fork import close_in_children
@@ -44,6 +44,8 @@ WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
+    """What the guard remembers about one worker across its own restarts."""
+
     wanted: bool | None = None
     """True if the worker should run, False if an operator stopped it, or None if unspecified."""
     left_out: str = ""
@@ -69,13 +71,15 @@ class PermanentFailure:
 
 @dataclass(frozen=True, slots=True)
 class Document:
+    """The whole content of the state file. It is immutable, so each change creates a new document."""
+
     version: int = VERSION
     boot_id: str = ""
     """The kernel's boot ID. Monotonic timestamps in this file are valid only within that boot."""
     workers: Mapping[str, WorkerRecord] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
     task_queue: tuple[str, ...] = ()
-    recovery: Journal | None = None
+    recovery: Recovery | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
     """The number of recovery chains begun so far. A *chain* is the sequence of steps in one recovery."""
@@ -99,11 +103,11 @@ def check(document: Document) -> None:
     for worker_id, record in document.workers.items():
         if not all(map(isfinite, [*record.restarts.due, record.start_due or 0.0])):
             raise ValueError(f"workers.{worker_id}: invalid timestamp")
-    journal = document.recovery
-    if journal is None:
+    recovery = document.recovery
+    if recovery is None:
         return
-    if not (0 <= journal.at <= len(journal.steps) and {Step.STOP, Step.RESTART} <= set(journal.steps)):
-        raise ValueError(f"recovery: invalid step {journal.at} of {len(journal.steps)}")
+    if not (0 <= recovery.at <= len(recovery.steps) and {Step.STOP, Step.RESTART} <= set(recovery.steps)):
+        raise ValueError(f"recovery: invalid step {recovery.at} of {len(recovery.steps)}")
 
 
 class StateFile:
@@ -207,7 +211,8 @@ class StateFile:
         return document
 
     def _rename_corrupt_file(self) -> Path:
-        free = next(name for n in count(1) if not os.path.lexists(name := self._sibling(f"broken-{n}")))
+        candidates = (self._sibling(f"broken-{number}") for number in count(1))
+        free = next(path for path in candidates if not os.path.lexists(path))
         return self.path.rename(free)
 
     def _sibling(self, suffix: str) -> Path:

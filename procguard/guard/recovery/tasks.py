@@ -57,7 +57,11 @@ def check(table: TaskTable) -> None:
     """Raise ``ValueError`` unless each task has exactly one state: assigned, queued once, or completed."""
     queued = Counter(table.queue)
     for task_id, task in table.tasks.items():
-        places = queued.pop(task_id, 0) + (task.worker_id is not None) + task.completed
+        places = queued.pop(task_id, 0)
+        if task.worker_id is not None:
+            places += 1
+        if task.completed:
+            places += 1
         if places != 1:
             raise ValueError(f"task {task_id!r} appears in {places} places")
     if queued:
@@ -144,8 +148,10 @@ def assign_orphans(
         task = table.tasks[task_id]
         if task.orphan_of is None:
             continue
-        own = task.orphan_of if task.orphan_of in starting else (configured_owners or {}).get(task_id)
-        target = own or min(load, key=load.__getitem__, default=None)
+        preferred_owner = (
+            task.orphan_of if task.orphan_of in starting else (configured_owners or {}).get(task_id)
+        )
+        target = preferred_owner or min(load, key=load.__getitem__, default=None)
         if target is not None:
             changed[task_id] = Task(task.payload, target)
             if target in load:

@@ -114,22 +114,35 @@ class Workers:
 
     def pids(self) -> dict[str, int | None]:
         """Return each worker's PID, or None if it is not running."""
-        return {w: s.pid if s.state in ALIVE_STATES else None for w, s in self._manager.statuses().items()}
+        return {
+            worker_id: status.pid if status.state in ALIVE_STATES else None
+            for worker_id, status in self._manager.statuses().items()
+        }
 
     def states(self) -> dict[str, WorkerState]:
-        return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
+        return {worker_id: self._state_of(status) for worker_id, status in self._manager.statuses().items()}
 
     def unreachable(self) -> set[str]:
         """Return the remote workers whose ``procguard-worker`` process is unreachable."""
-        return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
+        return {
+            worker_id
+            for worker_id, status in self._manager.statuses().items()
+            if status.state is WorkerState.UNREACHABLE
+        }
 
     def running_locally(self) -> set[str]:
-        return {w for w, s in self._manager.statuses().items() if s.state in ALIVE_STATES and not s.host}
+        return {
+            worker_id
+            for worker_id, status in self._manager.statuses().items()
+            if status.state in ALIVE_STATES and not status.host
+        }
 
     def scheduled_locally(self) -> set[str]:
         """Return the local workers that are scheduled to start after a delay."""
         return {
-            w for w, s in self._manager.statuses().items() if s.state is WorkerState.WAITING and not s.host
+            worker_id
+            for worker_id, status in self._manager.statuses().items()
+            if status.state is WorkerState.WAITING and not status.host
         }
 
     def _state_of(self, status: WorkerStatus) -> WorkerState:
@@ -169,7 +182,7 @@ class Workers:
         """Return diagnostics: details of the failed workers, and the IDs of the live ones."""
         statuses = self._manager.statuses()
         document = self._state.document
-        living = sorted(w for w, status in statuses.items() if status.state in ALIVE_STATES)
+        living = sorted(worker_id for worker_id, status in statuses.items() if status.state in ALIVE_STATES)
         described = {}
         for worker_id in failed:
             status = statuses[worker_id]
@@ -190,7 +203,11 @@ class Workers:
     ) -> set[str]:
         """Stop workers concurrently, and return those that could not be stopped."""
         known = self._manager.statuses()
-        stops = {w: (reason_overrides or {}).get(w, Stop(reason)) for w in worker_ids if w in known}
+        stops = {
+            worker_id: (reason_overrides or {}).get(worker_id, Stop(reason))
+            for worker_id in worker_ids
+            if worker_id in known
+        }
         try:
             stopped = self._manager.stop_workers(stops, force)
         except Exception:  # noqa: BLE001 - an internal error must not abort the recovery
@@ -210,11 +227,17 @@ class Workers:
         with ThreadPoolExecutor(len(blockers), "procguard-stop") as pool:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
-                blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
+                blockers = {
+                    worker_id: dependents
+                    for worker_id, dependents in blockers.items()
+                    if worker_id not in ready
+                }
                 # A ``stop`` call blocks until all of its workers have exited. If other workers are waiting
                 # for a worker to exit, stop that worker on its own thread, so that unrelated workers do not
                 # prolong the wait.
-                batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
+                batches = [[worker_id] for worker_id in ready if worker_id in blocking] + [
+                    [worker_id for worker_id in ready if worker_id not in blocking]
+                ]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:
                     unkillable |= future.result()
@@ -238,7 +261,11 @@ class Workers:
 
     def dependencies(self) -> dict[str, tuple[str, ...]]:
         """Return each worker's direct dependencies."""
-        return {w: config.depends_on for w in self._manager.statuses() if (config := self.config_of(w))}
+        return {
+            worker_id: config.depends_on
+            for worker_id in self._manager.statuses()
+            if (config := self.config_of(worker_id))
+        }
 
     def start_period(self, worker_id: str) -> float:
         """Return how long the worker may take to become ready, in seconds."""

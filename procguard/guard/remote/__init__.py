@@ -3,8 +3,8 @@
 A *launcher* (``procguard-worker``) runs each remote worker and reports to the guard over HTTP.
 
 Start with ``workers``, which lets the guard manage remote workers like local ones. ``session`` is the state
-machine for one launcher, and ``api`` is the interface that the HTTP server calls. The messages are defined in
-``procguard.guard.remote.messages``.
+machine for one launcher, and ``launchers`` is the registry that the HTTP server calls. ``messages`` defines
+what they exchange.
 """
 
 from __future__ import annotations

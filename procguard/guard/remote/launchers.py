@@ -244,7 +244,9 @@ class Launchers:
             del self._sessions[worker_id], self._configs[worker_id]
             self._registered_at.pop(worker_id, None)
             self._heard_at.pop(worker_id, None)
-            self._logs = {key: copy for key, copy in self._logs.items() if key[0] != worker_id}
+            self._logs = {
+                (owner, stream): copy for (owner, stream), copy in self._logs.items() if owner != worker_id
+            }
             self._save()
             self._dispatch([Forgotten(worker_id)])
         _log.info("%s was removed by an operator", worker_id)

@@ -238,7 +238,10 @@ class RemoteSession:
         return tuple([command for number, command in self._commands.items() if number > received])
 
     def _forget_superseded(self, verb: CommandVerb) -> None:
-        """A new stop supersedes queued starts and stops. A new start supersedes only queued starts."""
+        """Drop the queued commands that a new command makes pointless.
+
+        A new stop supersedes queued starts and stops. A new start supersedes only queued starts.
+        """
         gone = (CommandVerb.START, CommandVerb.STOP) if verb is CommandVerb.STOP else (CommandVerb.START,)
         for number in [n for n, command in self._commands.items() if command.verb in gone]:
             del self._commands[number]
@@ -293,9 +296,8 @@ class RemoteSession:
         self.lost = True
         effects: list[Effect] = []
         for number, command in list(self._commands.items()):
-            effects += (
-                [self._result_while_lost(number, command)] if number not in self._returned_early else []
-            )
+            if number not in self._returned_early:
+                effects.append(self._result_while_lost(number, command))
             self._returned_early.add(number)
             if command.verb is CommandVerb.SIGNAL:
                 del self._commands[number]

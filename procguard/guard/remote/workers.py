@@ -2,6 +2,9 @@
 
 Each remote worker runs under a *launcher*: a ``procguard-worker`` process that executes the guard's commands.
 A launcher is considered *lost* when its heartbeats time out.
+
+Commands are created here with the placeholder ``number=1``. The worker's session numbers them when it queues
+them.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ restarting a failed worker:
 
 The guard's commands must not be lost or duplicated. The remote agent therefore persists each command before
 acknowledging it, and keeps the result until the guard confirms receipt.
+
+In class and field names, *launcher* means this remote agent.
 """
 
 from __future__ import annotations

@@ -314,7 +314,7 @@ class Launcher:
         self._step(remote_event)
 
     def _on_failures(self, failures: list[FailureDetails]) -> None:
-        """Runs on the ``ProcessMonitor`` callback thread."""
+        """Queue a ``FAILED`` event for each failure. Runs on the ``ProcessMonitor`` callback thread."""
         for failure in failures:
             event = self._make_event(
                 EventKind.FAILED,
@@ -327,10 +327,14 @@ class Launcher:
             self._jobs.call(partial(self._step, event))
 
     def _make_event(self, kind: EventKind, at: float | None = None, **fields: Any) -> RemoteEvent:
+        """Create an event with a placeholder for ``seq``, which ``LauncherCore`` assigns."""
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
 
     def _worker_report(self) -> WorkerReport:
-        """The caller must hold ``_lock``, so that newer reports get higher sequence numbers."""
+        """Return the worker's current status, for a registration or a heartbeat.
+
+        The caller must hold ``_lock``, so that newer reports get higher sequence numbers.
+        """
         status = self._manager.get_worker_status(self._worker_id)
         usage = self._monitor.get_usage(self._worker_id) if status.pid is not None else None
         due = status.next_start_at
@@ -383,7 +387,7 @@ class Launcher:
         self._report_due.set()
 
     def _send_heartbeat(self, link: GuardLink, wait_s: float) -> bool:
-        """Return whether the guard's reply contains a command."""
+        """Send one heartbeat, and return whether the guard's reply contains a command."""
         with self._lock:  # the worker status must not be older than the events that are sent with it
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
         if heartbeat is None:

@@ -56,7 +56,8 @@ class LogSender:
                 continue
             # ``poll`` has moved the read offset past this chunk. Move the offset back, so that the chunk is
             # read again if the upload fails.
-            offset = follower.offset = follower.offset - len(content)
+            follower.offset -= len(content)
+            offset = follower.offset
             query = urlencode({"offset": offset, "launcher_id": launcher_id})
             path = f"/api/workers/{quote(self._worker_id)}/logs/{stream}?{query}"
             follower.offset = self._link.post(

@@ -1,6 +1,7 @@
-"""Persists the state of a remote agent across its restarts.
+"""Persists the state of a remote agent (``procguard-worker``) across its restarts.
 
-A file lock prevents two launchers from running the same worker.
+The agent, also called the *launcher*, runs one worker for a supervisor on another machine. A file lock
+prevents two agents from running the same worker.
 """
 
 from __future__ import annotations

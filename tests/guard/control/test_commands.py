@@ -23,7 +23,7 @@ from procguard.guard.control.snapshot import GuardState, GuardStatus, LastExit
 from procguard.guard.event_log import EventLog
 from procguard.guard.monitoring.reports import FailureReports
 from procguard.guard.monitoring.watched_worker import WorkerUsage
-from procguard.guard.recovery.plan import Journal, Step
+from procguard.guard.recovery.plan import Recovery, Step
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.guard.recovery.tasks import Task
 from procguard.process.events import WorkerStatus
@@ -45,7 +45,9 @@ DOCUMENT = Document(
         "b": WorkerRecord(left_out="failed too often", exhausted=True),
     },
     tasks={"t1": Task(None, "a"), "t2": Task(None, "a"), "t3": Task()},
-    recovery=Journal(1, ("b",), ("a", "b"), (Step.STOP, Step.RESTART, Step.READY), 1, 2, 4.5, trouble="slow"),
+    recovery=Recovery(
+        1, ("b",), ("a", "b"), (Step.STOP, Step.RESTART, Step.READY), 1, 2, 4.5, trouble="slow"
+    ),
 )
 
 
@@ -95,9 +97,9 @@ def test_status_json_exactly_matches_the_expected_field_names_order_and_values()
 def test_status_shows_a_failed_worker_as_recovering_only_if_it_is_going_to_be_restarted(
     record: WorkerRecord, recovery_step_index: int, recovering: bool
 ) -> None:
-    journal = Journal(1, ("b",), ("b",), (Step.STOP, Step.RESTART), recovery_step_index)
+    recovery = Recovery(1, ("b",), ("b",), (Step.STOP, Step.RESTART), recovery_step_index)
     guard_status = GuardStatus(1, 2.5, "g.yaml", GuardState.RECOVERING)
-    document = Document(workers={"b": record}, recovery=journal)
+    document = Document(workers={"b": record}, recovery=recovery)
     shown = {worker.worker_id: worker for worker in commands(lambda: guard_status, document).status().workers}
     assert shown["b"].recovering is recovering
     assert not shown["a"].recovering

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.guard.recovery import plan
-from procguard.guard.recovery.plan import Journal, RecoveryPolicy, Step, WorkerView, start_order
+from procguard.guard.recovery.plan import Recovery, RecoveryPolicy, Step, WorkerView, start_order
 from procguard.guard.recovery.tasks import Task, TaskTable
 from procguard.process.exits import WorkerState
 
@@ -26,10 +26,10 @@ def table(**owners: str) -> TaskTable:
     return TaskTable({name: Task(worker_id=owner) for name, owner in owners.items()})
 
 
-def journal_for(
+def recovery_for(
     views: dict[str, WorkerView], *failed: str, tasks: TaskTable | None = None, **rules: bool
-) -> Journal:
-    return plan.new_journal(1, failed, views, tasks or TaskTable(), RecoveryPolicy(**rules))
+) -> Recovery:
+    return plan.new_recovery(1, failed, views, tasks or TaskTable(), RecoveryPolicy(**rules))
 
 
 @pytest.mark.parametrize(
@@ -64,16 +64,16 @@ def test_healthy_worker_is_stopped_only_with_stop_all_or_if_it_receives_a_reassi
         "c": WorkerView(WorkerState.STOPPED, wanted=False),
         "d": WorkerView(WorkerState.FINISHED, True),
     }
-    assert journal_for(views, "a").stop == ("a", "b")
-    assert journal_for(views, "a", stop_all=False).stop == ("a",)
+    assert recovery_for(views, "a").stop == ("a", "b")
+    assert recovery_for(views, "a", stop_all=False).stop == ("a",)
     tasks = table(t1="a", t2="b")
-    assert journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
+    assert recovery_for(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
 
 
 def test_plan_has_only_stop_and_restart_steps_unless_checkpointing_or_readiness_wait_is_enabled() -> None:
     views = {"a": DEAD}
-    assert journal_for(views, "a").steps == (Step.STOP, Step.RESTART)
-    full = plan.new_journal(
+    assert recovery_for(views, "a").steps == (Step.STOP, Step.RESTART)
+    full = plan.new_recovery(
         1, ["a"], views, TaskTable(), RecoveryPolicy(), with_checkpoint=True, wait_until_ready=True
     )
     assert full.steps == (Step.CHECKPOINT, Step.STOP, Step.RESTART, Step.READY, Step.RESUME)
@@ -87,31 +87,33 @@ def test_plan_has_only_stop_and_restart_steps_unless_checkpointing_or_readiness_
 def test_another_worker_is_stopped_to_take_over_a_task_if_the_planned_recipient_also_fails() -> None:
     views = {"a": DEAD, "b": RUNNING, "c": RUNNING}
     tasks = table(t1="a", t2="b")
-    first = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
+    first = recovery_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
     assert first.stop == ("a", "c")
     both = plan.with_failures(first, ["c"], views, tasks)
     assert (both.failed, both.stop) == (("a", "c"), ("a", "b", "c"))
 
 
 def decide_restarts(
-    journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **more: Any
+    recovery: Recovery, views: dict[str, WorkerView], tasks: TaskTable, **more: Any
 ) -> plan.Decision:
-    return plan.decide_restarts(journal, views, tasks, 100.0, lambda: 0.0, **more)
+    return plan.decide_restarts(recovery, views, tasks, 100.0, lambda: 0.0, **more)
 
 
 def test_retrying_a_recovery_does_not_count_the_same_failure_twice_toward_the_restart_limit() -> None:
     views = {"a": DEAD, "b": RUNNING}
-    first = decide_restarts(journal_for(views, "a"), views, TaskTable())
+    first = decide_restarts(recovery_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
-    second = decide_restarts(plan.next_attempt(first.journal, "why", from_stop_step=True), views, TaskTable())
+    second = decide_restarts(
+        plan.next_attempt(first.recovery, "why", from_stop_step=True), views, TaskTable()
+    )
     assert (second.restarts, second.start_times) == ({}, {"a": 100.0, "b": 100.0})
-    rewound = plan.rewind_to_stop_step(first.journal, ["b"], views, TaskTable())
+    rewound = plan.rewind_to_stop_step(first.recovery, ["b"], views, TaskTable())
     assert set(decide_restarts(rewound, views, TaskTable()).restarts) == {"b"}
 
 
 def test_recovery_keeps_the_start_time_of_a_worker_that_is_already_scheduled_to_start() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
-    assert decide_restarts(journal_for(views, "a"), views, TaskTable()).start_times == {
+    assert decide_restarts(recovery_for(views, "a"), views, TaskTable()).start_times == {
         "a": 100.0,
         "b": 130.0,
     }
@@ -121,13 +123,15 @@ def test_recovery_fails_at_a_workers_restart_limit_only_if_the_job_cannot_contin
     """The job can continue if ``stop_all`` is off, or if another worker can take over the worker's tasks."""
     never = WorkerView(WorkerState.FAILED, wanted=True, policy=plan.RestartPolicy(0))
     views = {"a": never, "b": RUNNING}
-    assert decide_restarts(journal_for(views, "a"), views, TaskTable()).journal.hopeless.startswith(
+    assert decide_restarts(recovery_for(views, "a"), views, TaskTable()).recovery.hopeless.startswith(
         "a failed"
     )
-    assert not decide_restarts(journal_for(views, "a", stop_all=False), views, TaskTable()).journal.hopeless
-    assert not decide_restarts(journal_for(views, "a", reassign=True), views, table(t1="a")).journal.hopeless
+    assert not decide_restarts(recovery_for(views, "a", stop_all=False), views, TaskTable()).recovery.hopeless
+    assert not decide_restarts(
+        recovery_for(views, "a", reassign=True), views, table(t1="a")
+    ).recovery.hopeless
     both = {"a": never, "b": never}
-    assert decide_restarts(journal_for(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
+    assert decide_restarts(recovery_for(both, "a", "b", reassign=True), both, table(t1="a")).recovery.hopeless
 
 
 def test_tasks_are_not_reassigned_to_a_worker_that_is_configured_not_to_accept_tasks() -> None:
@@ -135,12 +139,12 @@ def test_tasks_are_not_reassigned_to_a_worker_that_is_configured_not_to_accept_t
     server = RUNNING._replace(takes_tasks=False)
     views = {"a": DEAD, "b": RUNNING, "server": server}
     tasks = table(t1="a", t2="b")
-    journal = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
-    assert journal.stop == ("a", "b"), "the idle server is not a target"
-    (move,) = decide_restarts(journal, views, tasks).moves
+    recovery = recovery_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
+    assert recovery.stop == ("a", "b"), "the idle server is not a target"
+    (move,) = decide_restarts(recovery, views, tasks).moves
     assert move.target == "b"
     alone = {"a": DEAD, "server": server}
-    after = decide_restarts(journal_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
+    after = decide_restarts(recovery_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
     assert after.moves == ()
     assert "a" in after.start_times, "no worker can take the task, so a restarts"
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from procguard.errors import StateError
-from procguard.guard.recovery.plan import Journal, Step
+from procguard.guard.recovery.plan import Recovery, Step
 from procguard.guard.recovery.state_file import (
     FILE_BYTES_MAX,
     Document,
@@ -34,7 +34,7 @@ FULL = Document(
     },
     tasks={"t1": Task({"shard": 3}, "a"), "t2": Task(orphan_of="a"), "t3": Task(completed=True)},
     task_queue=("t2",),
-    recovery=Journal(
+    recovery=Recovery(
         number=4,
         failed=("a",),
         stop=("a", "b"),

@@ -27,6 +27,7 @@ from procguard.config.worker import WorkerConfig
 from procguard.errors import ProcGuardError, UsageError
 from procguard.guard.monitoring import monitor as monitor_module
 from procguard.guard.monitoring.monitor import HealthStatus, ProcessMonitor
+from procguard.guard.monitoring.monitored_workers import _Posted
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerStatus
 from procguard.process.exits import Exit, ExitKind, WorkerState
 from procguard.process.health import stacks
@@ -261,7 +262,7 @@ def test_failures_in_one_loop_iteration_are_passed_to_the_callback_together() ->
         # Queue all exit events at once, so that one iteration of the monitor's loop handles them.
         with recorder.monitor._inbox._lock:
             recorder.monitor._inbox._messages += [
-                (
+                _Posted(
                     0.0,
                     each,
                     monitor_module.from_worker_event(ended(each)),
@@ -700,7 +701,7 @@ def test_internal_error_does_not_stop_monitoring(
     monkeypatch.setattr(monitor_module, "PAUSE_AFTER_BUG_S", 0.0)
     with running_monitor() as recorder, process(WAIT) as worker:
         recorder.monitor.register_worker("w", {"pid": worker.pid})
-        recorder.monitor._inbox._messages.append((0.0, "w", "no event"))  # type: ignore[arg-type]
+        recorder.monitor._inbox._messages.append(_Posted(0.0, "w", "no event"))  # type: ignore[arg-type]
         with monkeypatch.context() as patch:
             patch.setattr(type(recorder.monitor._workers), "_read_inbox", lambda _: 1 / 0)
             recorder.monitor._wake()
