@@ -43,12 +43,14 @@ def generate_faults(
     If ``ranks > 1``, the kills alternate between a nonzero rank and rank 0, and there is no SIGSTOP.
     """
     faults: list[Fault] = []
-    kinds = [Kind.KILL] * num_kills + [Kind.STOP] * (ranks == 1)
-    for nth, kind in enumerate(kinds):
+    kinds = [Kind.KILL] * num_kills
+    if ranks == 1:
+        kinds.append(Kind.STOP)
+    for index, kind in enumerate(kinds):
         last = faults[-1].replica_id if faults else None
         victim = random.choice([replica_id for replica_id in replica_ids if replica_id != last])
         steps_before = random.randint(*STEPS_BEFORE_FAULT_RANGE)
         step_fraction = random.random()
-        rank = random.randint(1, ranks - 1) if ranks > 1 and nth % 2 == 0 else 0
+        rank = random.randint(1, ranks - 1) if ranks > 1 and index % 2 == 0 else 0
         faults.append(Fault(kind, victim, rank, steps_before, step_fraction))
     return tuple(faults)

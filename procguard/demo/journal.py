@@ -1,4 +1,4 @@
-"""Parses the journals of ``procguard demo``: the JSON Lines event logs that its training processes write.
+"""Parses the event logs that the training processes of ``procguard demo`` write, as JSON Lines.
 
 In every entry, ``name`` identifies the process that wrote it. ``at`` is a ``time.monotonic()`` timestamp,
 which is comparable across processes on one machine.
@@ -44,7 +44,7 @@ Entry = StepFinished | Notified | TrainingFinished
 
 
 def parse(name: str, line: str) -> Entry:
-    """Parse one journal line of the process called ``name``."""
+    """Parse one event log line of the process called ``name``."""
     fields = json.loads(line)
     event = fields["event"]
     at = fields["at"]

@@ -53,21 +53,21 @@ CLEARED_PREFIXES = (
 
 @dataclass
 class ReplicaProcess:
-    """One rank of a replica, with its output log and its journal (training events as JSON lines)."""
+    """One rank of a replica, with its output log and its event log (training events as JSON lines)."""
 
     replica_id: str
     rank: int
     name: str
     process: subprocess.Popen[bytes]
     log: Path
-    journal: BinaryIO
+    event_log: BinaryIO
     is_exit_expected: bool = False
     """True if the demo killed any rank of this replica, in which case every exit code is acceptable."""
     _partial_line: bytes = b""
 
     def entries(self) -> Iterator[Entry]:
-        """Yield the journal entries written since the last call."""
-        *lines, self._partial_line = (self._partial_line + self.journal.read()).split(b"\n")
+        """Yield the event log entries written since the last call."""
+        *lines, self._partial_line = (self._partial_line + self.event_log.read()).split(b"\n")
         for line in lines:
             yield parse(self.name, line.decode())
 
@@ -123,8 +123,9 @@ class Processes:
 
     def start_replica(self, replica_id: str, address: str) -> None:
         restart_count = sum(
-            rank_process.replica_id == replica_id and rank_process.rank == 0
+            1
             for rank_process in self.replica_processes
+            if rank_process.replica_id == replica_id and rank_process.rank == 0
         )
         for rank in range(self._ranks):
             self._start_rank(replica_id, rank, restart_count, address)
@@ -132,14 +133,14 @@ class Processes:
     def _start_rank(self, replica_id: str, rank: int, restart_count: int, address: str) -> None:
         name = display_name(replica_id, rank, self._ranks)
         stem = f"replica-{name.replace('/', '-rank-')}-process-{restart_count + 1}"
-        journal = self.directory / f"{stem}.jsonl"
-        journal.touch()
+        event_log = self.directory / f"{stem}.jsonl"
+        event_log.touch()
         options = {
             "steps": STEPS_MAX,
             "step-time-ms": STEP_TIME_MS,
             "timeout": COLLECTIVE_TIMEOUT_S,
             "seed": self._seed + len(self.replica_processes),
-            "journal": journal,
+            "journal": event_log,
         }
         environ = {
             "PROCGUARD_LIGHTHOUSE": address,
@@ -154,7 +155,7 @@ class Processes:
         log = self.directory / f"{stem}.log"
         process = self._start(command, log, environ)
         self.replica_processes.append(
-            ReplicaProcess(replica_id, rank, name, process, log, journal.open("rb"))
+            ReplicaProcess(replica_id, rank, name, process, log, event_log.open("rb"))
         )
 
     def group(self, replica_id: str) -> list[ReplicaProcess]:
@@ -204,8 +205,9 @@ class Processes:
     def crashed_count(self) -> int:
         """Count the replica processes that crashed for a reason other than an injected fault."""
         return sum(
-            not rank_process.is_exit_expected and bool(rank_process.process.poll())
+            1
             for rank_process in self.replica_processes
+            if not rank_process.is_exit_expected and rank_process.process.poll()
         )
 
     def close(self) -> None:
@@ -213,7 +215,7 @@ class Processes:
         for helper in self._helpers:
             helper.close()
         for rank_process in self.replica_processes:
-            rank_process.journal.close()
+            rank_process.event_log.close()
 
     def _start(self, command: Sequence[str], log: Path, environ: dict[str, str]) -> subprocess.Popen[bytes]:
         with log.open("ab") as output:
@@ -260,9 +262,9 @@ def running_tagged(
 def free_port() -> int:
     """Return a port N such that N and N + 1 are free. A lighthouse sends notifications on port N + 1."""
     for port in random.sample(PORTS, len(PORTS)):
-        with socket.socket() as one, socket.socket() as other, suppress(OSError):
-            one.bind(("127.0.0.1", port))
-            other.bind(("127.0.0.1", port + 1))
+        with socket.socket() as main_socket, socket.socket() as notification_socket, suppress(OSError):
+            main_socket.bind(("127.0.0.1", port))
+            notification_socket.bind(("127.0.0.1", port + 1))
             return port
     raise UsageError(
         f"the demo needs two consecutive ports from {PORTS.start} to {PORTS.stop}; free two of them"
@@ -270,6 +272,7 @@ def free_port() -> int:
 
 
 def tagged_environment(directory: Path) -> dict[str, str]:
+    """Return an environment without the user's job settings, by which ``kill_tagged`` finds a process."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(CLEARED_PREFIXES)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
     return {**inherited, RUN_TAG_ENV_VAR: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}

@@ -203,9 +203,9 @@ def _describe_outage(outage: Outage | None) -> str:
 def success_summary(result: Result) -> str:
     history = result.history
     notified = [
-        f"replica {_victim_name(i)} was {_FAULT_VERBS[i.fault.kind]} and its peers detected it after "
-        f"{_duration(max(i.notified_ms))}"
-        for i in history.incidents
+        f"replica {_victim_name(incident)} was {_FAULT_VERBS[incident.fault.kind]} and its peers detected it "
+        f"after {_duration(max(incident.notified_ms))}"
+        for incident in history.incidents
     ]
     return (
         f"{'; '.join(notified).replace('r', 'R', 1)}. Training continued each time: no survivor was "

@@ -1,6 +1,6 @@
 """Runs the fault-injection scenario of ``procguard demo`` on real processes.
 
-It starts a lighthouse (the quorum server) and the replicas, and follows their event logs (journals).
+It starts a lighthouse (the quorum server) and the replicas, and follows their event logs.
 """
 
 from __future__ import annotations
@@ -116,11 +116,11 @@ class _Run:
             self._processes.request_finish(self._history.replica_ids[0])
 
     def wait(self, until: WaitUntil) -> None:
-        """Poll the journals until the condition is met. Raises ``_Aborted`` on a crash or timeout."""
+        """Poll the event logs until the condition is met. Raises ``_Aborted`` on a crash or timeout."""
         timeout_s = WAIT_TIMEOUT_S + self._outage_s
         deadline = time.monotonic() + timeout_s
         while True:
-            self._read_journals()
+            self._read_event_logs()
             self._view.show(self._history, until.description)
             if until.predicate():
                 return
@@ -141,18 +141,18 @@ class _Run:
             snapshot.jobs[0], requested_at, time.monotonic(), requested_at - snapshot.uptime_s
         )
 
-    def _read_journals(self) -> None:
+    def _read_event_logs(self) -> None:
         for entry in self._processes.entries():
             self._history.add_entry(entry)
 
     def _inject_fault(self, fault: Fault) -> None:
         time.sleep(fault.step_fraction * STEP_TIME_MS / 1000)
-        self._read_journals()
+        self._read_event_logs()
         number = signal.SIGKILL if fault.kind is Kind.KILL else signal.SIGSTOP
         self._history.inject_fault(fault, self._processes.inject_fault(fault.replica_id, fault.rank, number))
 
     def _run_lighthouse_outage(self, length_s: float) -> None:
-        self._read_journals()
+        self._read_event_logs()
         back_at = time.monotonic() + length_s
         self._history.lighthouse_killed(self._processes.kill_lighthouse())
         self.wait(WaitUntil("the lighthouse is restarted", lambda: time.monotonic() >= back_at))

@@ -4,9 +4,8 @@
 - Victim: the replica that is killed or suspended. The processes of the other replicas are *survivors*.
 - Heal: the victim loads a survivor's state and rejoins training.
 - Outage: a period during which the lighthouse (the quorum server) is down.
-- Journal: the event log of one training process.
 
-Journals may be read out of order, so only the monotonic timestamps tell which event came first.
+Event logs may be read out of order, so only the monotonic timestamps tell which event came first.
 """
 
 from __future__ import annotations
@@ -93,7 +92,8 @@ class Outage:
             self.restarted_at is not None and entry.at > self.restarted_at + RECONNECT_S
         ):
             return
-        (self.committed if entry.committed else self.lost)[entry.name] += 1
+        counter = self.committed if entry.committed else self.lost
+        counter[entry.name] += 1
         self.longest_step_s = max(
             self.longest_step_s, entry.at - self._last_step_at.get(entry.name, entry.at)
         )
@@ -243,7 +243,7 @@ class RunHistory:
         if not entry.committed:
             if self.milestones:
                 self._unexplained_lost_steps[entry.step][entry.name] += 1
-        elif incident is not None:  # a step from before the fault, whose journal entry was read late
+        elif incident is not None:  # a step from before the fault, whose event log entry was read late
             incident.quorum = max(incident.quorum, entry.quorum)
             if entry.name == incident.victims[incident.fault.rank]:
                 incident.step = entry.step + 1

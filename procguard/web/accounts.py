@@ -1,4 +1,9 @@
-"""Puts the figures of a job's account in the place of the lighthouse's own estimates. No I/O."""
+"""Puts the figures of a job's account in the place of the lighthouse's own estimates. No I/O.
+
+An *account* is the launcher's summary of its job: the state, the step, the failures and the lost time. A
+``JobView`` is the form in which the lighthouse describes a job, and which the dashboard and the metrics
+render. With the account's figures in it, they agree with the launcher's console and report.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ def job_of(account: Account) -> JobView:
 
 
 def with_account(job: JobView) -> JobView:
+    """Return the view with the figures of its account, or unchanged if it has no account."""
     if (account := job.account) is None:
         return job
     ratio = max(0.0, 1 - account.lost_s / account.observed_s) if account.observed_s else None

@@ -60,9 +60,8 @@ def as_api_error(error: Exception, status: int | None = None) -> ApiError:
     """
     why = ""
     if status is None:
-        status, why = next(
-            ((status, why) for kind, status, why in _STATUSES if isinstance(error, kind)), (500, "")
-        )
+        matches = ((code, text) for kind, code, text in _STATUSES if isinstance(error, kind))
+        status, why = next(matches, (500, ""))
     what, _, remedy = str(error).rpartition("; ")
     return ApiError(status, what, why, remedy) if what else ApiError(status, remedy, why)
 

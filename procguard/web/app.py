@@ -140,7 +140,7 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
 
 
 async def _handle_internal_error(request: Request, error: Exception) -> Response:
-    """The exception is not logged here, because the ``Gate`` middleware logs it."""
+    """Respond to an unexpected exception with status 500. The ``Gate`` middleware logs the exception."""
     return _error_response(
         ApiError(500, "internal server error", "see the server log for details", "please report this bug")
     )

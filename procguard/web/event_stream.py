@@ -29,6 +29,8 @@ READERS_COUNT_MAX = 200
 
 
 class _Reader:
+    """One connected client, with its position in the events and the chunks that it has yet to receive."""
+
     def __init__(self, after_seq: int | None, replay_count: int, include_status: bool) -> None:
         self.after_seq = after_seq
         self.replay_count = replay_count
@@ -151,7 +153,8 @@ class EventStream:
         is_due = time.monotonic() - self._status_at >= STATUS_AGE_S_MAX
         if not wanted or not (is_due or any(not reader.has_status for reader in wanted)):
             return
-        before, self._status = self._status, await self._snapshots.get()
+        before = self._status
+        self._status = await self._snapshots.get()
         self._status_at = time.monotonic()
         change = b""
         if before is not None and before != self._status:

@@ -32,7 +32,8 @@ def main(text: str) -> int:
         config = WebConfig(enabled=True, host=options["host"], port=options["port"])
         directory = Path(options["folder"]) if options["folder"] else None
         try:
-            target, account = None, Path(options["account"]) if "account" in options else None
+            target = None
+            account = Path(options["account"]) if "account" in options else None
             if account is None:
                 target = find(str(Address(*options["lighthouse"])))
                 target = target._replace(origin="which serves this dashboard")

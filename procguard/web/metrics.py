@@ -77,8 +77,8 @@ def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
     workers = snapshot.workers
     yield _single("guard_start_time_seconds", "Guard start time in Unix seconds.", guard.started_at)
     state = _gauge("guard_state", "1 for the current state of the guard.", "state")
-    for one in GuardState:
-        state.add_metric([one.value], float(one == guard.state))
+    for candidate in GuardState:
+        state.add_metric([candidate.value], float(candidate == guard.state))
     yield state
     yield _single(
         "guard_warnings", "Number of active guard warnings, such as a full disk.", len(guard.warnings)

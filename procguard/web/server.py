@@ -84,12 +84,12 @@ class WebServer:
         self._pools = Pools()
         self._closers: list[Callable[[], None]] = []
         self._launchers: LauncherRoutes | None = None
-        on_lighthouse = (
+        lighthouse_routes = (
             JobRoutes(account_file, self._pools)
             if account_file
             else LighthouseRoutes(lighthouse, self._pools)
         )
-        routers = [on_lighthouse.router()]
+        routers = [lighthouse_routes.router()]
         snapshots: Snapshots | None = None
         if guard is not None:
             snapshots = Cached(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
@@ -105,7 +105,7 @@ class WebServer:
             routers.append(FailureRoutes(guard, self._pools).router())
         else:
             routers.append(events_stub_router())
-        routers.append(HealthRoutes(snapshots, on_lighthouse, has_started).router())
+        routers.append(HealthRoutes(snapshots, lighthouse_routes, has_started).router())
         self.app = make_app(routers)
         self._server: uvicorn.Server | None = None
         self._thread: threading.Thread | None = None

@@ -212,7 +212,10 @@ def is_loopback(peer: str) -> bool:
 
 
 def _rate_limit_key(peer: str) -> str:
-    """IPv6 clients are grouped by /64 prefix, because one client can use many addresses."""
+    """Return the address or network under which a client's wrong tokens are counted.
+
+    IPv6 clients are grouped by /64 prefix, because one client can use many addresses.
+    """
     if ":" in peer and "." not in peer:
         with suppress(ValueError):
             return str(ipaddress.ip_network((peer.partition("%")[0], 64), strict=False))

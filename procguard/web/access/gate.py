@@ -118,7 +118,7 @@ async def _buffer_body(scope: MutableMapping[str, Any], headers: dict[str, str],
         bytes_max = HEARTBEAT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX
         # Treat the body as JSON whatever its Content-Type, so that plain ``curl -d`` works. CSRF protection
         # relies on the Origin check, not on the content type.
-        scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"content-type"]
+        scope["headers"] = [(name, value) for name, value in scope["headers"] if name != b"content-type"]
         scope["headers"].append((b"content-type", b"application/json"))
     length = headers.get("content-length", "")
     if length.isdecimal() and int(length[:20]) > bytes_max:

@@ -133,7 +133,10 @@ class GuardRoutes:
         return outcome
 
     def _perform(self, ids: Sequence[str], command: Command) -> dict[str, CommandOutcome]:
-        """Runs on a pool thread, because a command may block until a worker stops."""
+        """Execute a command through the guard's control API, and return each worker's outcome.
+
+        Runs on a pool thread, because a command may block until a worker stops.
+        """
         verb = command.command
         arguments: dict[str, Any] = {"ids": list(ids)}
         if not command.restart and verb is not Verb.STOP:
@@ -142,8 +145,11 @@ class GuardRoutes:
             verb = Verb.STOP
         unchanged: set[str] = set()
         if verb in (Verb.START, Verb.STOP):
-            wanted = verb is Verb.START
-            unchanged = {w.worker_id for w in self._guard.status().workers if (w.pid is not None) is wanted}
+            should_run = verb is Verb.START
+            for worker in self._guard.status().workers:
+                is_running = worker.pid is not None
+                if is_running == should_run:
+                    unchanged.add(worker.worker_id)
         if verb is Verb.STOP:
             arguments["force"] = command.force or command.command is Verb.KILL
         elif verb is Verb.KILL:

@@ -1,4 +1,8 @@
-"""The lighthouse's routes as ``procguard-run`` serves them: read-only, and for its own job."""
+"""The lighthouse's routes as ``procguard-run`` serves them: read-only, and for its own job.
+
+The launcher writes its *account*, a summary of the job's progress and failures, to a file. These routes serve
+that account. If the file names a lighthouse, they add the lighthouse's view of the job's replicas.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,13 @@ ORIGIN = "the job's lighthouse"
 
 
 class JobRoutes(LighthouseRoutes):
-    """``file`` is where the launcher publishes its account."""
+    """Serves one launcher's job. ``file`` is where the launcher publishes its account."""
 
     def __init__(self, file: Path, pools: Pools) -> None:
         super().__init__(None, pools)
         self._file = file
 
-    def _operated(self) -> Target:
+    def _target_for_commands(self) -> Target:
         # Otherwise any user of this host could act with the job's key.
         raise ApiError(403, "a launcher's dashboard is read-only", remedy="use `procguard kill`")
 

@@ -46,7 +46,10 @@ class RemoteWorkerList(BaseModel):
 
 
 class LauncherRoutes:
-    """Call these methods only on the server's event loop, except for the thread-safe ``_on_command``."""
+    """The routes that launchers call, and those that list and remove their workers.
+
+    Call these methods only on the server's event loop, except for the thread-safe ``_on_command``.
+    """
 
     def __init__(self, remote: Launchers, snapshots: Snapshots, pools: Pools) -> None:
         self._remote = remote

@@ -79,7 +79,7 @@ def events_stub_router() -> APIRouter:
 
 
 class LighthouseRoutes:
-    """Call these methods only on the server's event loop."""
+    """The routes of one lighthouse. Call these methods only on the server's event loop."""
 
     def __init__(self, target: Target | None, pools: Pools) -> None:
         self._target = target
@@ -102,19 +102,19 @@ class LighthouseRoutes:
     async def lighthouse(self) -> Response:
         """Get the lighthouse's members, quorum, failure notifications, and incidents."""
         snapshot, error, job = await self.snapshot_result()
-        return json_answer(
-            {
-                "address": str(self._target.address) if self._target else "",
-                "reachable": snapshot is not None,
-                "error": error,
-                "snapshot": as_json(snapshot) if snapshot is not None else None,
-                **({"job": as_json(job)} if job else {}),
-            }
-        )
+        answer: dict[str, Any] = {
+            "address": str(self._target.address) if self._target else "",
+            "reachable": snapshot is not None,
+            "error": error,
+            "snapshot": as_json(snapshot) if snapshot is not None else None,
+        }
+        if job:
+            answer["job"] = as_json(job)
+        return json_answer(answer)
 
     async def kill(self, request: KillRequest) -> ReplicaKilled:
         """Evict a replica, like `procguard kill`. Its process is not signaled."""
-        target = self._operated()
+        target = self._target_for_commands()
         name = parse_name(request.replica_id)
         job = parse_name(request.job_id) if request.job_id else ""
         try:
@@ -128,7 +128,7 @@ class LighthouseRoutes:
         self._cached.invalidate()
         return ReplicaKilled(job_id=job_id, replica_id=name, incarnation=str(member.incarnation))
 
-    def _operated(self) -> Target:
+    def _target_for_commands(self) -> Target:
         """Return the lighthouse to which this server may send commands."""
         if self._target is None:
             raise as_api_error(UsageError(NOT_CONFIGURED), 409)
