@@ -117,7 +117,7 @@ def resume(path: Path, ranks: int) -> tuple[float, int]:
     directory, rank, times = CheckpointDirectory(path), ranks // 2, []
     torch.distributed.init_process_group("fake", rank=rank, world_size=ranks, store=FakeStore())
     shard = DTensor.from_local(torch.ones(1, 1), init_device_mesh("cpu", (ranks,)), [Shard(0)])
-    model = Mock(parameter_at=lambda _: shard)
+    model = Mock(parameter_at=lambda _: shard, parameters={})
     for _ in range(RESUMES):
         with ExitStack() as files, patch.object(os, "open", wraps=os.open) as opens:
             began = time.process_time()

@@ -81,6 +81,16 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
         return self.key, self.group, self.dtype, self.offsets, self.sizes
 
 
+class Devices(Struct, frozen=True):
+    """The accelerators that held one rank's tensors. All other tensors were in host memory."""
+
+    home: str
+    """The model's first accelerator if ``holds_model``, and otherwise the current one."""
+    holds_model: bool
+    keys: dict[str, list[str]]
+    """The keys of the tensors on each device, such as ``cuda:1``."""
+
+
 class Part(Struct, frozen=True):
     """The portion of a snapshot or checkpoint that one rank holds."""
 
@@ -110,6 +120,8 @@ class Part(Struct, frozen=True):
     """
     content_ids: dict[str, str] = {}
     """Random IDs of frozen chunks, by key. A chunk keeps its ID only while it is known to be unchanged."""
+    devices: Devices | None = None
+    """None if all tensors were in host memory, and in the parts of releases up to 1.0.0rc1."""
 
 
 class TensorNode(NamedTuple):

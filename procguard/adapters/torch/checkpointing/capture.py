@@ -15,16 +15,17 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.devices import record_devices
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.client.healing.stream import DEPTH_MAX
 from procguard.errors import UnsupportedState
-from procguard.snapshots.format import KeyPath
+from procguard.snapshots.format import Devices, KeyPath
 
 EXACT_INTEGER_MAX = 2**53
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
-_metadata_of = attrgetter("shape", "dtype", "layout", "is_meta")
+_metadata_of = attrgetter("shape", "dtype", "layout", "device")
 
 
 class ShardSpec(NamedTuple):
@@ -105,6 +106,7 @@ class Capture(NamedTuple):
     """Each tensor's place in the state, by key. It is the same object until the state changes its form."""
     aliases: dict[str, str]
     """Maps the key of each tensor that is the same memory as an earlier one to the key of that one."""
+    devices: Devices | None
 
 
 class Capturer:
@@ -125,6 +127,7 @@ class Capturer:
         self._holders_of = holders_of
         self._shardings: dict[Any, _Sharding] = {}
         self._last = _Description(_Signature((), None, {}), [], [], [], frozenset(), [], {}, {})
+        self._devices: Devices | None = None
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
@@ -144,6 +147,7 @@ class Capturer:
         if signature != self._last.signature:
             used = self._last.nodes
             self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True))
+            self._devices = record_devices(zip(self._last.keys, data, strict=True), parameters.values())
             # Usually only the data position has other tensors, and the entries before it are right.
             kept = bisect_right(starts, _common_length(used, self._last.nodes)) - 1
             rest = self._traverse(dict(islice(state.items(), kept, None)), starts[kept])[0]
@@ -153,7 +157,14 @@ class Capturer:
             dict(zip(last.keys, column, strict=True)) for column in (tensors, data)
         )
         return Capture(
-            structure, last.shards, tensors_by_key, data_by_key, last.trained, last.paths, last.aliases
+            structure,
+            last.shards,
+            tensors_by_key,
+            data_by_key,
+            last.trained,
+            last.paths,
+            last.aliases,
+            self._devices,
         )
 
     def _traverse(

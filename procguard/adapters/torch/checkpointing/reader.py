@@ -17,13 +17,17 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
-from procguard.adapters.torch.internals import EXTRA_STATE_SUFFIX
+from procguard.adapters.torch.checkpointing.resuming.destinations import (
+    Destinations,
+    dtype_named,
+    for_attribute,
+    on_host,
+)
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
-from procguard.adapters.torch.state.signatures import is_dense
-from procguard.adapters.torch.state.values import TYPE_KEY
-from procguard.arrays.dtensors import is_dtensor, local
-from procguard.errors import UsageError
+from procguard.adapters.torch.state.object_values import device_name
+from procguard.adapters.torch.state.values import TYPE_KEY, item_of
+from procguard.arrays.dtensors import local
 from procguard.snapshots.dcp_files import data_file
 from procguard.snapshots.directory import CheckpointDirectory, Parts
 from procguard.snapshots.format import (
@@ -44,6 +48,8 @@ from procguard.system.kernel_calls import pread_into
 
 PIECE_BYTES = 1 << 20
 """Reads are kept small so that the data is still in the CPU cache when it is checksummed."""
+
+Allocate = Callable[[TensorNode], torch.Tensor]
 
 
 class Reader:
@@ -113,12 +119,13 @@ class Reader:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
 
         ``template`` is the live value of that entry. Loaded DTensors are sharded like their counterparts in
-        it. Parameters, optimizer state and ``model.loaded_in_place`` are loaded in place.
+        it. Parameters, optimizer state and ``model.loaded_in_place`` are loaded in place. Other tensors
+        return to this rank's counterpart of the device on which they were saved.
         """
         node = self.part.state
         for key in path:
             node = next(value for name, value in _items(node) if name == key)
-        return self._value(node, path, template, model)
+        return self._value(node, path, template, Destinations(model, self.part.devices))
 
     def verify(self, value: Any) -> None:
         """Verify the checksums of the tensors in ``value``, which is a subtree of ``skeleton``."""
@@ -158,60 +165,61 @@ class Reader:
             examined = len(known)
             self._add(self.parts.read(self._unread.popleft()))
 
-    def _value(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> Any:
+    def _value(self, node: Any, path: KeyPath, template: Any, into: Destinations) -> Any:
         if not isinstance(node, list):
             return node
         tag = node[0]
         if node[:3] == ["dict", TYPE_KEY, subclasses.TAG]:
-            return self._wrapper(self._wrapper_record(node, path, template, model), path, template, model)
+            return self._wrapper(self._wrapper_record(node, path, template, into), path, template, into)
+        if node[:3] == ["dict", TYPE_KEY, "tensor"]:
+            return self._attribute(dict(_items(node)), item_of(template, "data"), into)
         if tag in MAPPINGS or tag in SEQUENCES:
             examples = dict(enumerate(template)) if isinstance(template, (list, tuple)) else template
             examples = examples if isinstance(examples, dict) else {}
             items = {
-                key: self._value(child, (*path, key), examples.get(key), model) for key, child in _items(node)
+                key: self._value(child, (*path, key), examples.get(key), into) for key, child in _items(node)
             }
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
-            saved = TensorNode(*node[1:])
-            parameter = model.parameter_at(path)
-            if (
-                parameter is None
-                and path[:2] in model.loaded_in_place
-                and _can_overwrite(template, saved, path)
-            ):
-                parameter = template
-            return self._tensor(saved, template, parameter)
+            return self._tensor(node, partial(into.for_tensor, path=path, live=template))
         if tag == "ndarray":
-            return self._array(self._value(node[1], path, None, model), node[2], node[3])
+            return self._array(self._tensor(node[1], partial(on_host, like=None)), node[2], node[3])
         if tag == "numpy_scalar":
             dtype = np.dtype(node[2])
             return np.frombuffer(bytes.fromhex(node[3]), dtype)[0] if dtype.itemsize else dtype.type()
         return decode(node, None)
 
-    def _tensor(self, node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
-        return self._fill(node, _destination_tensor(node, template, parameter))
+    def _tensor(self, node: list[Any], allocate: Allocate) -> torch.Tensor:
+        saved = TensorNode(*node[1:])
+        return self._fill(saved, allocate(saved))
+
+    def _attribute(self, record: dict[str, Any], live: Any, into: Destinations) -> dict[str, Any]:
+        """Read a tensor record of ``ObjectEncoder``, and name the device that it gets in this rank."""
+        node = record["data"]
+        if self.part.devices is not None:
+            record["device"] = device_name(into.devices.device_of(TensorNode(*node[1:]).key, live))
+        return record | {"data": self._tensor(node, partial(for_attribute, live=live))}
 
     def _array(self, tensor: torch.Tensor, dtype: str, shape: list[int]) -> Any:
         return np.frombuffer(bytes_of(tensor), dtype).reshape(shape)
 
-    def _wrapper_record(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> dict[str, Any]:
-        """Read the inner tensors of a subclass. Their layout has nothing to do with that of the parameter."""
+    def _wrapper_record(self, node: Any, path: KeyPath, template: Any, into: Destinations) -> dict[str, Any]:
+        """Read the fields and the inner tensors of a tensor subclass."""
         fields = dict(_items(node))
-        parameter = model.parameter_at(path)
         live = subclasses.inner_tensors(template) if subclasses.is_wrapper(template) else {}
         inner = {}
         for name, child in _items(fields.pop(subclasses.INNER_KEY)):
-            if child[0] != "tensor":
-                inner[name] = self._value(child, path, live.get(name), model)
-            elif parameter is not None and name in live:
-                inner[name] = self._tensor(TensorNode(*child[1:]), live[name], live[name])
+            if child[0] == "tensor":
+                inner[name] = self._tensor(
+                    child, partial(into.for_inner_tensor, path=path, live=live.get(name))
+                )
             else:
-                inner[name] = self._tensor(TensorNode(*child[1:]), None, None)
-        record = {key: self._value(child, (key,), None, model) for key, child in fields.items()}
+                inner[name] = self._value(child, path, live.get(name), into)
+        record = {key: self._value(child, (key,), None, into) for key, child in fields.items()}
         return record | {subclasses.INNER_KEY: inner}
 
-    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, model: ModelState) -> Any:
-        return subclasses.unflatten(record, template, model.parameter_at(path))
+    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, into: Destinations) -> Any:
+        return subclasses.unflatten(record, template, into.model.parameter_at(path))
 
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
         data = local(target).detach()
@@ -219,14 +227,14 @@ class Reader:
         for holder, chunk, spans in self._covering(node, offsets, data.shape):
             box = _narrow_to(data, spans, offsets)
             is_plain = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
-            if is_plain and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
+            if is_plain and tuple(box.shape) == chunk.sizes and box.dtype == dtype_named(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))
             else:
                 box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
         return target
 
     def _read_chunk(self, holder: int, chunk: Chunk) -> torch.Tensor:
-        tensor = torch.empty(chunk.sizes, dtype=_dtype(chunk.dtype), device="cpu")
+        tensor = torch.empty(chunk.sizes, dtype=dtype_named(chunk.dtype), device="cpu")
         self._read_into(holder, chunk, bytes_of(tensor))
         return tensor
 
@@ -253,13 +261,14 @@ class DryReader(Reader):
         self.part = part
         self.skeleton = skeleton(part)
 
-    def _tensor(self, node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
-        return torch.empty(node.shape, dtype=_dtype(node.dtype), device="meta")
+    def _tensor(self, node: list[Any], allocate: Allocate) -> torch.Tensor:
+        saved = TensorNode(*node[1:])
+        return torch.empty(saved.shape, dtype=dtype_named(saved.dtype), device="meta")
 
     def _array(self, tensor: torch.Tensor, dtype: str, shape: list[int]) -> Any:
         return np.broadcast_to(np.zeros((), dtype), shape)
 
-    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, model: ModelState) -> Any:
+    def _wrapper(self, record: dict[str, Any], path: KeyPath, template: Any, into: Destinations) -> Any:
         """A subclass's constructor may need real data, so it is not called."""
         subclasses.class_and_context(record, template)
         return torch.empty(record["shape"], device="meta")
@@ -271,47 +280,11 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
     return zip((decode(key, None) for key in node[1::2]), node[2::2], strict=True)
 
 
-def _can_overwrite(live: Any, node: TensorNode, path: KeyPath) -> bool:
-    """A module's extra state is left to its ``set_extra_state``."""
-    if not isinstance(live, torch.Tensor) or not is_dense(live) or live.is_inference() or 0 in live.stride():
-        return False
-    is_extra = any(str(component).endswith(EXTRA_STATE_SUFFIX) for component in path)
-    return not is_extra and list(live.shape) == node.shape and live.dtype == _dtype(node.dtype)
-
-
-def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
-    """Optimizer state that does not exist yet is allocated with its parameter's layout."""
-    dtype = _dtype(node.dtype)
-    template = None if subclasses.is_wrapper(template) else template
-    fits = isinstance(template, torch.Tensor) and list(template.shape) == node.shape
-    if fits and parameter is not None and template.dtype == dtype:
-        return template.detach()
-    like = template if fits else parameter
-    if like is not None and node.shape and list(like.shape) == node.shape and not subclasses.is_wrapper(like):
-        if is_dtensor(like) or parameter is not None:  # fused optimizers need matching strides
-            return torch.empty_like(like, dtype=dtype, requires_grad=False)
-    elif is_dtensor(like) and node.sharding is not None:
-        from torch.distributed.tensor import Replicate, Shard, empty
-
-        mesh = like.device_mesh
-        sharding = node.sharding if len(node.sharding) == mesh.ndim else [None] * mesh.ndim
-        placements = [Replicate() if dimension is None else Shard(dimension) for dimension in sharding]
-        return empty(node.shape, dtype=dtype, device_mesh=mesh, placements=placements)
-    return torch.empty(node.shape, dtype=dtype, device="cpu")
-
-
 def _narrow_to(tensor: torch.Tensor, spans: list[tuple[int, int]], offsets: tuple[int, ...]) -> torch.Tensor:
     for dimension, ((first, end), offset) in enumerate(zip(spans, offsets, strict=True)):
         if end - first != tensor.shape[dimension]:
             tensor = tensor.narrow(dimension, first - offset, end - first)
     return tensor
-
-
-def _dtype(name: str) -> torch.dtype:
-    dtype = vars(torch).get(name)
-    if not isinstance(dtype, torch.dtype):
-        raise UsageError(f"it has tensors of dtype {name!r}, which this version of PyTorch lacks")
-    return dtype
 
 
 def bytes_of(tensor: torch.Tensor) -> memoryview:

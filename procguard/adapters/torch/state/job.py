@@ -51,7 +51,7 @@ class Part(Protocol):
 
     A part whose ``save`` has side effects, or omits sharded tensors, also defines ``layout()``. That returns
     a record whose tensors are sharded like those to be read. A part whose record may not lead to an exact
-    resume has the reason in ``caveat``.
+    resume has the reason in ``caveat``. A part that sets ``copies_tensors`` gets them in host memory.
     """
 
     @property
@@ -124,6 +124,9 @@ class JobState:
             "trainable": self._trainable,
             "attributes": self._attributes,
             **(parts or {}),
+        }
+        self.model.copied_on_load = {
+            ("parts", name) for name, part in self._parts.items() if getattr(part, "copies_tensors", False)
         }
         self._script = objects
         self._loaded: AttributesRecord | None = None

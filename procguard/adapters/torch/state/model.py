@@ -90,7 +90,10 @@ class ModelState:
         self._buffers = BufferShapes(model, self._canonical_fqn, self._tree.buffers())
         self._initial_shapes = _shapes(self._tree.parameters)
         self.loaded_in_place: set[KeyPath] = set()
-        """The entries ``("state", name)`` whose live tensors a resume overwrites, like the parameters."""
+        """The entries whose live tensors a resume overwrites, like the parameters."""
+        self.copied_on_load: set[KeyPath] = set()
+        """The entries ``("parts", name)`` that copy each saved tensor to its device themselves."""
+        self._buffer_names: set[str] = set()
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
@@ -159,6 +162,12 @@ class ModelState:
             name = name.rpartition(".")[0]
         return bool(name) and not self.parameters[name].requires_grad
 
+    def is_read_to_host(self, path: KeyPath) -> bool:
+        """Return whether loading copies the tensor at ``path``, so that it needs no device memory before."""
+        if path[0] == "model":
+            return path[1] in self.parameters or path[1] in self._buffer_names or self.is_frozen_at(path)
+        return path[:2] in self.copied_on_load
+
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
         """Return the ranks that by design have the same plain tensor at ``path``, or None."""
         parameter = self.parameter_at(path)
@@ -181,6 +190,7 @@ class ModelState:
             if is_lazy(value) and isinstance(node := saved.get(self._canonical_fqn(key)), TensorNode):
                 value.materialize(tuple(node.shape))
         self._buffers.reshape(reshaped, saved)
+        self._buffer_names = set(self.buffers())
 
     def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""

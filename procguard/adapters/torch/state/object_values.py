@@ -55,6 +55,11 @@ def omitted(value: Any) -> dict[str, Any]:
     return {TYPE_KEY: "omitted", "class": type(value).__name__, "name": name if type(name) is str else ""}
 
 
+def device_name(device: torch.device) -> str:
+    """Name a device for a tensor's record. The current one has no index, as in an encoded record."""
+    return device.type if torch.empty(0, device=device.type).device == device else str(device)
+
+
 class ObjectEncoder(Encoder):
     """Encodes the values of one snapshot. Without ``copies``, the result shares the memory of tensors."""
 

@@ -92,6 +92,7 @@ class LooseParameters:
     """What an optimizer trains and none of ``modules`` holds, such as a learned temperature."""
 
     record_type = LooseParametersRecord
+    copies_tensors = True
 
     def __init__(self, modules: list[nn.Module], optimizers: list[Any]) -> None:
         self._modules = modules

@@ -230,6 +230,7 @@ class LiveState:
             keep_every=labels.keep_every,
             sources=sources,
             unverified=unverified,
+            devices=capture.devices,
             content_ids={chunk.key: content_ids[chunk.key] for chunk in chunks if chunk.key in content_ids},
         )
         index = Index(

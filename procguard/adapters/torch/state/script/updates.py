@@ -20,6 +20,7 @@ class Updates:
     """Calls ``on_update`` after each step of an optimizer, or of one inside it, such as that of SAM."""
 
     record_type = GradientsRecord
+    copies_tensors = True
 
     def __init__(self, optimizers: Sequence[Any], on_update: Callable[[], None]) -> None:
         self.optimizers = optimizers

@@ -1,0 +1,112 @@
+"""Saved tensors return to the restarted rank's devices, as with ``torch.load`` and a ``map_location``."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from procguard import Checkpointer
+from procguard.adapters.torch.checkpointing import capture
+
+pytestmark = pytest.mark.usefixtures("cuda")
+
+
+class Adopting:
+    def __init__(self, values=None):
+        self.values = values
+
+    def state_dict(self):
+        return {"values": self.values}
+
+    def load_state_dict(self, state):
+        self.values = state["values"]
+
+
+class Copying(Adopting):
+    def load_state_dict(self, state):
+        self.values.copy_(state["values"])
+
+
+class Layer(nn.Linear):
+    extra = None
+
+    def get_extra_state(self):
+        return self.extra
+
+    def set_extra_state(self, state):
+        self.extra = state
+
+
+def tensors_on(*devices):
+    return [torch.full((3,), index + 1.0, device=device) for index, device in enumerate(devices)]
+
+
+def described(tensors):
+    return [(str(tensor.device), tensor.tolist()) for tensor in tensors]
+
+
+def save(directory, model, state):
+    with Checkpointer(directory, model, state=state) as checkpointer:
+        checkpointer.end_step()
+
+
+@pytest.mark.parametrize(("home", "second"), [("cuda:2", "cuda:3"), ("cuda:0", "cuda:1"), ("cpu", "cpu")])
+def test_tensors_that_training_creates_follow_the_model_to_its_new_device(tmp_path, home, second):
+    devices = "cuda:2", "cuda:3", "cpu"
+    model = Layer(2, 2).to("cuda:2")
+    state = {"object": Adopting(tensors_on(*devices)), "list": tensors_on(*devices)}
+    with Checkpointer(tmp_path, model, state=state) as checkpointer:
+        model.extra = tensors_on(*devices)
+        model.discovered = tensors_on(*devices)
+        checkpointer.end_step()
+
+    model = Layer(2, 2).to(home)
+    state = {"object": Adopting(), "list": []}
+    with Checkpointer(tmp_path, model, state=state):
+        for tensors in (state["object"].values, state["list"], model.extra, model.discovered):
+            assert described(tensors) == described(tensors_on(home, second, "cpu"))
+
+
+def test_state_without_a_model_follows_the_current_device(tmp_path):
+    with torch.cuda.device(1):
+        save(tmp_path, None, {"average": Adopting(tensors_on("cuda"))})
+    average = Adopting()
+    with torch.cuda.device(2), Checkpointer(tmp_path, state={"average": average}):
+        assert described(average.values) == described(tensors_on("cuda:2"))
+
+
+def test_tensors_that_training_has_moved_return_to_where_they_were_saved(tmp_path):
+    model = nn.Linear(2, 2).cuda()
+    save(tmp_path, model, {"average": Adopting(tensors_on("cuda", "cpu"))})
+    average = Adopting(tensors_on("cpu", "cuda"))
+    with Checkpointer(tmp_path, model, state={"average": average}):
+        assert described(average.values) == described(tensors_on("cuda", "cpu"))
+
+
+def test_a_checkpoint_without_devices_follows_the_live_tensors_and_does_not_overwrite_them(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(capture, "record_devices", lambda *_: None)
+    save(tmp_path, None, {"average": Adopting(tensors_on("cuda:0", "cpu"))})
+    constant = torch.zeros(3, device="cuda:1")
+    average = Adopting([constant, torch.zeros(3)])
+    with Checkpointer(tmp_path, state={"average": average}):
+        assert described(average.values) == described(tensors_on("cuda:1", "cpu"))
+    assert not constant.any()
+
+
+def test_an_object_that_copies_its_state_resumes_on_a_full_device(tmp_path, caplog):
+    device = torch.device("cuda:5")
+    table = Copying(torch.ones(8 << 20, device=device))
+    save(tmp_path, None, {"table": table})
+    table.values.zero_()
+    torch.cuda.empty_cache()
+    allowed = torch.cuda.memory_reserved(device) + table.values.nbytes // 2
+    torch.cuda.set_per_process_memory_fraction(allowed / torch.cuda.mem_get_info(device)[1], device)
+    try:
+        Checkpointer(tmp_path, state={"table": table}).close()
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0, device)
+    assert table.values.all()
+    assert "no room for the saved 'state.table.values'" in caplog.text
