@@ -24,6 +24,7 @@ P_PIDFD: int = getattr(os, "P_PIDFD", 3)
 _MFD_CLOEXEC = 1
 _EVENTFD_BYTES = 8
 _FALLOC_FL_COLLAPSE_RANGE = 0x08
+_MADV_POPULATE_WRITE = 23
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 # These system call numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
@@ -72,6 +73,14 @@ def posix_fallocate(descriptor: int, start: int, size: int) -> None:
         os.posix_fallocate(descriptor, start, size)  # noqa: TID251
     else:
         _call("fallocate", descriptor, 0, start, size)
+
+
+def populate(address: int, size: int) -> bool:
+    """Allocate whole pages in one call, as writes would. Returns False on failure, as before Linux 5.14."""
+    try:
+        return _call("madvise", address, size, _MADV_POPULATE_WRITE) == 0
+    except OSError:
+        return False
 
 
 def sched_getaffinity() -> set[int]:

@@ -7,6 +7,9 @@ from typing import Any
 
 import torch
 
+from procguard.adapters.torch.model.optimizer_memory import AdoptedTensors, is_paged, move_to_paged_memory
+from procguard.adapters.torch.model.parameter_groups import parameters_of
+
 
 class OptimizerList:
     """Makes several optimizers with disjoint parameters look like a single optimizer, for checkpointing."""
@@ -55,27 +58,50 @@ def is_stock(optimizer: Any) -> bool:
     return all(type(inner).step.__module__.startswith("torch.optim.") for inner in optimizers_in(optimizer))
 
 
-def load_optimizer_state(optimizer: Any, state: dict[str, Any], converted: Collection[int] = ()) -> None:
-    """Call ``load_state_dict``, and undo its conversion of all state to the dtype of the parameter.
+def load_optimizer_state(
+    optimizer: Any, state: dict[str, Any], converted: Collection[int] = (), *, is_placed: bool = False
+) -> None:
+    """Call ``load_state_dict``, without its conversion of all state to the dtype of the parameter.
 
-    That would round the float32 master weights of a bfloat16 model, for example. ``converted`` lists the
-    indices of parameters whose own dtype has changed, and whose state must follow.
+    That would round the float32 master weights of a bfloat16 model, for example. The optimizer may adopt
+    the tensors of ``state``.
+
+    Args:
+        converted: the indices of parameters whose own dtype has changed, and whose state must follow.
+        is_placed: whether the tensors in host memory were also there when they were saved.
     """
-    indices = [index for group in state.get("param_groups", ()) for index in group["params"]]
-    saved = {index: values for index, values in state.get("state", {}).items() if index not in converted}
-    groups = [list(inner.param_groups) for inner in optimizers_in(optimizer)]
-    optimizer.load_state_dict(state)
-    for inner, before in zip(optimizers_in(optimizer), groups, strict=True):
-        _reuse_groups(inner.param_groups, before)
-    owners = [
-        (inner, parameter)
-        for inner in optimizers_in(optimizer)
-        for group in inner.param_groups
-        for parameter in group["params"]
+    owners = optimizers_in(optimizer)
+    states = _states_by_owner(owners, state, converted)
+    groups = [list(owner.param_groups) for owner in owners]
+    adopted = AdoptedTensors()
+    for owner, saved in zip(owners, states, strict=True):
+        if is_paged(owner):
+            move_to_paged_memory(owner, saved)
+        for parameter, values in saved.items():
+            adopted.add(owner, parameter, values, is_placed=is_placed)
+    with adopted:
+        optimizer.load_state_dict(state)
+    for owner, before, saved in zip(owners, groups, states, strict=True):
+        _reuse_groups(owner.param_groups, before)
+        for parameter, values in saved.items():
+            if parameter in owner.state:
+                owner.state[parameter] = _with_saved_dtypes(owner.state[parameter], values, parameter.dtype)
+
+
+def _states_by_owner(
+    owners: list[Any], state: dict[str, Any], skipped: Collection[int]
+) -> list[dict[torch.Tensor, Any]]:
+    """Return the saved state of each optimizer's parameters."""
+    indices = (index for group in state.get("param_groups", ()) for index in group["params"])
+    saved = {index: values for index, values in state.get("state", {}).items() if index not in skipped}
+    return [
+        {
+            parameter: saved[index]
+            for parameter, index in zip(parameters_of(owner), indices, strict=False)
+            if index in saved
+        }
+        for owner in owners
     ]
-    for index, (owner, parameter) in zip(indices, owners, strict=False):
-        if index in saved and parameter in owner.state:
-            owner.state[parameter] = _with_saved_dtypes(owner.state[parameter], saved[index], parameter.dtype)
 
 
 def _reuse_groups(loaded: list[dict[str, Any]], before: list[dict[str, Any]]) -> None:
@@ -90,7 +116,7 @@ def _reuse_groups(loaded: list[dict[str, Any]], before: list[dict[str, Any]]) ->
 def _with_saved_dtypes(loaded: Any, saved: Any, cast: torch.dtype) -> Any:
     if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
         was_cast = loaded.dtype == cast != saved.dtype and loaded.shape == saved.shape
-        return saved.detach().to(loaded.device, copy=True) if was_cast else loaded
+        return saved.detach().to(loaded.device) if was_cast else loaded
     if isinstance(loaded, dict) and isinstance(saved, dict):
         for key in loaded.keys() & saved.keys():
             loaded[key] = _with_saved_dtypes(loaded[key], saved[key], cast)
