@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-import mmap
+import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.checkpointing.host_pages import map_populated
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
 
@@ -46,12 +47,12 @@ class Buffer:
         """Allocate and map at least ``end`` bytes, or raise ``MemoryError``. The content stays."""
         self.unmap()
         size = end + min(max(end // 64, SLACK_BYTES_MIN), SLACK_BYTES_MAX)
+        is_new = os.fstat(self.slot.descriptor).st_size < size // 2
         self.slot.reserve(size + RESERVED_METADATA_BYTES, spare_bytes)
         try:
-            memory = mmap.mmap(self.slot.descriptor, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            self._whole = map_populated(self.slot.descriptor, size, is_new=is_new)
         except OSError as error:
             raise MemoryError(str(error)) from None
-        self._whole = torch.frombuffer(memory, dtype=torch.uint8)
         self._wants_pinning = pin_memory
         if pin_memory:
             self._pin(self._whole)

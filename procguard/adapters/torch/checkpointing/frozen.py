@@ -70,7 +70,7 @@ class FrozenParameters:
         """Return an ID for each tensor that can be tracked. A changed tensor never has an earlier ID."""
         self._snapshots += 1
         found = self._evidence_of(
-            {key: data for key, data in tensors.items() if _can_track(data) and not self._is_paused(key)}
+            {key: data for key, data in tensors.items() if can_track(data) and not self._is_paused(key)}
         )
         self._end_watches(found)
         for key, evidence in found.items():
@@ -83,7 +83,7 @@ class FrozenParameters:
             pages.close()
 
     def _evidence_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, _Evidence]:
-        found = {key: _evidence_on_host(data) for key, data in tensors.items() if data.is_cpu and self._pages}
+        found = {key: evidence_on_host(data) for key, data in tensors.items() if data.is_cpu and self._pages}
         on_device = {key: data for key, data in tensors.items() if data.is_cuda and is_hashable(data)}
         try:
             hashes = self._hasher.hashes(list(on_device.values()))
@@ -125,7 +125,7 @@ class FrozenParameters:
         self._pauses[key] = self._snapshots + length, min(PAUSE_MAX, 4 * length or 4)
 
 
-def _evidence_on_host(data: torch.Tensor) -> _Evidence:
+def evidence_on_host(data: torch.Tensor) -> _Evidence:
     """Both ends of a tensor share their pages with other data, so their bytes are compared."""
     address = data.data_ptr()
     length = data.nbytes
@@ -134,7 +134,7 @@ def _evidence_on_host(data: torch.Tensor) -> _Evidence:
     return _Evidence(_form_of(data), edges, pages)
 
 
-def _can_track(data: torch.Tensor) -> bool:
+def can_track(data: torch.Tensor) -> bool:
     is_plain = (
         data.nbytes >= WATCHED_BYTES_MIN and data.is_contiguous() and not (data.is_conj() or data.is_neg())
     )

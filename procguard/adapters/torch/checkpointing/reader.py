@@ -17,12 +17,14 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
+from procguard.adapters.torch.checkpointing.host_pages import populated
 from procguard.adapters.torch.checkpointing.resuming.destinations import (
     Destinations,
     dtype_named,
     for_attribute,
     on_host,
 )
+from procguard.adapters.torch.checkpointing.resuming.filled_tensors import FilledTensors
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.object_values import device_name
@@ -64,6 +66,7 @@ class Reader:
     Attributes:
         part: the state saved by this rank. A rank that was added after the save uses another rank's state.
         skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
+        filled: if set, tensors that still hold the result of an earlier read are not read again.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Reader:
         center = (rank + 0.5) * self.part.ranks / size - 0.5
         others = (rank for rank in parts.ranks if rank != own)
         self._unread = deque(sorted(others, key=lambda rank: (rank not in sources, abs(rank - center))))
+        self.filled: FilledTensors | None = None
         self._file_of = file_of
         self._verify_checksums = verify_checksums
 
@@ -224,17 +228,24 @@ class Reader:
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
         data = local(target).detach()
         offsets = offsets_of(target)
-        for holder, chunk, spans in self._covering(node, offsets, data.shape):
+        covering = list(self._covering(node, offsets, data.shape))
+        # Tied weights have different keys, but the same place in a file.
+        source = [(holder, chunk.file, chunk.start, spans) for holder, chunk, spans in covering]
+        if self.filled is not None and self.filled.holds(data, source):
+            return target
+        for holder, chunk, spans in covering:
             box = _narrow_to(data, spans, offsets)
             is_plain = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
             if is_plain and tuple(box.shape) == chunk.sizes and box.dtype == dtype_named(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))
             else:
                 box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
+        if self.filled is not None:
+            self.filled.record(data, source)
         return target
 
     def _read_chunk(self, holder: int, chunk: Chunk) -> torch.Tensor:
-        tensor = torch.empty(chunk.sizes, dtype=dtype_named(chunk.dtype), device="cpu")
+        tensor = populated(torch.empty(chunk.sizes, dtype=dtype_named(chunk.dtype), device="cpu"))
         self._read_into(holder, chunk, bytes_of(tensor))
         return tensor
 

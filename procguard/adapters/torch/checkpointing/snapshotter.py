@@ -19,7 +19,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -34,6 +34,7 @@ from procguard.adapters.torch.checkpointing.protection import Protection, Restor
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.resuming.claim import DirectoryClaim
+from procguard.adapters.torch.checkpointing.resuming.filled_tensors import FilledTensors
 from procguard.adapters.torch.checkpointing.resuming.loading import StateLoader, report_diverged_ranks
 from procguard.adapters.torch.checkpointing.saving import copying, voting
 from procguard.adapters.torch.checkpointing.saving.live_state import (
@@ -166,19 +167,27 @@ class Snapshotter:
 
     # --- resuming -----------------------------------------------------------------------------------
 
-    def resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
+    def resume(
+        self,
+        read: Callable[[Reader], dict[str, Any]],
+        load: Callable[[Resumed], None],
+        *,
+        reads_again: bool = False,
+    ) -> None:
         """Load the newest intact state, if there is one, and mark the directory as in use by this job.
 
         Args:
             read: reads everything except the model, optimizer and RNG state.
             load: applies the state, including the model and the optimizer.
+            reads_again: whether ``read_state`` may follow. Then close ``files`` before the first step.
 
         Raises:
             UsageError: the directory belongs to another model or job. It was not changed.
             CheckpointError: no checkpoint is intact.
         """
+        read_all = self._read_and_track if reads_again else self.read_state
         try:
-            self._resume(read, load)
+            self._resume(partial(read_all, read), load)
         except BaseException:
             self.close()
             raise
@@ -195,7 +204,7 @@ class Snapshotter:
             resumption = Resumption(
                 self.directory, ranks, memory, mirrors, is_only_replica=loader.is_only_replica
             )
-            resumed = resumption.run(partial(self.read_state, read), self.files)
+            resumed = resumption.run(read, self.files)
         self.reached_step = resumption.reached_step
         if resumed is not None:
             if resumed.slot is not None:
@@ -219,9 +228,16 @@ class Snapshotter:
             self._pool.schedule.protect_newest()
             self._writes.begin(newest.step, newest.read, is_live=False)
 
+    @internals.without_garbage_collection()
     def read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
         """Return the model, optimizer and RNG state in ``reader``, together with the result of ``read``."""
         return self._loader.read(read, reader)
+
+    def _read_and_track(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+        reader.filled = self.files.enter_context(closing(FilledTensors()))
+        state = self.read_state(read, reader)
+        reader.filled.stop_recording()
+        return state
 
     def mismatch_error(self, why: str) -> UsageError:
         """Return the error for a directory whose checkpoints do not fit this job."""

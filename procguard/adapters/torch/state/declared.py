@@ -13,7 +13,9 @@ from procguard.adapters.torch.state import optimizers
 from procguard.adapters.torch.state.engines import engine_state
 from procguard.adapters.torch.state.objects import Declaration
 from procguard.adapters.torch.state.values import from_plain, to_plain
+from procguard.adapters.torch.state.weight_loading import loadable_int8_layers
 from procguard.errors import UsageError
+from procguard.snapshots.format import KeyPath
 
 
 def encoded(save: Callable[[], Any], load: Callable[[Any], object]) -> Declaration:
@@ -28,7 +30,26 @@ def declared_by(value: Any) -> Declaration:
         return Declaration(partial(optimizers.record_of, value), partial(optimizers.load_record, value))
     if isinstance(value, torch.optim.Optimizer):
         return Declaration(value.state_dict, partial(load_optimizer_state, value))
+    if isinstance(value, torch.nn.Module):
+        return encoded(value.state_dict, partial(_load_module, value))
     return encoded(value.state_dict, value.load_state_dict)
+
+
+def overwritable_entries(objects: Mapping[str, Any]) -> set[KeyPath]:
+    """Return the entries of declared objects whose live tensors a load would overwrite or drop anyway."""
+    entries: set[KeyPath] = set()
+    for name, value in objects.items():
+        if isinstance(value, torch.nn.Module):
+            entries.add(("state", name))
+        elif isinstance(value, torch.optim.Optimizer):
+            inner = optimizers.PARAMETER_STATE if optimizers.is_sharded(value) else ("state",)
+            entries.add(("state", name, *inner))
+    return entries
+
+
+def _load_module(module: torch.nn.Module, state: Any) -> None:
+    with loadable_int8_layers(module):
+        module.load_state_dict(state)
 
 
 class RegisteredRecord(TypedDict):

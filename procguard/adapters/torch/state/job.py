@@ -17,7 +17,7 @@ from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.state import migration, rng
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
 from procguard.adapters.torch.state.ddp import DdpState
-from procguard.adapters.torch.state.declared import declared_by
+from procguard.adapters.torch.state.declared import declared_by, overwritable_entries
 from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
 from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
@@ -113,8 +113,11 @@ class JobState:
         elif model is not None:
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
-        modules = [name for name, value in self.objects.items() if isinstance(value, nn.Module)]
-        self.model.loaded_in_place = {("state", name) for name in (ENGINE_KEY, *modules)}
+        self.model.loaded_in_place = {
+            ("state", ENGINE_KEY),
+            *overwritable_entries(self.objects),
+            *others.overwritable_entries(("parts", "optimizers")),
+        }
         self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
         self._trainable = Trainable(module)

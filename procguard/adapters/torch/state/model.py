@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.optimizer_memory import is_paged
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
@@ -24,7 +25,7 @@ from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY, BufferShapes
 from procguard.adapters.torch.state.pruning import prune_like
 from procguard.adapters.torch.state.shortcuts.module_tree import ModuleTree
-from procguard.adapters.torch.state.weight_loading import load_weights
+from procguard.adapters.torch.state.weight_loading import load_weights, loadable_int8_layers
 from procguard.arrays.dtensors import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
@@ -33,6 +34,8 @@ ADDED_PARAMS_KEY = "optimizer_added"
 """The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
 GROUP_COUNTS_KEY = "optimizer_groups"
 """The checkpoint entry for the number of parameter groups in each optimizer."""
+PLACED_KEY = "is_placed"
+"""An entry of a state that has been read: whether its checkpoint has recorded the devices of its tensors."""
 
 
 class ParameterNames:
@@ -166,6 +169,8 @@ class ModelState:
         """Return whether loading copies the tensor at ``path``, so that it needs no device memory before."""
         if path[0] == "model":
             return path[1] in self.parameters or path[1] in self._buffer_names or self.is_frozen_at(path)
+        if path[:2] == ("optimizer", "state"):  # an earlier release has not recorded which tensors are paged
+            return all(map(is_paged, optimizers_in(self.optimizer)))
         return path[:2] in self.copied_on_load
 
     def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
@@ -235,10 +240,11 @@ class ModelState:
         for key, value in values.items():
             if not is_lazy(value):
                 values[key] = state["model"][self._canonical_fqn(key)]
-        if self._weights is not None:
-            self._weights.load_state_dict(values)
-        else:
-            load_weights(self.model, live, values)
+        with loadable_int8_layers(self.model):
+            if self._weights is not None:
+                self._weights.load_state_dict(values)
+            else:
+                load_weights(self.model, live, values)
 
     def modules_with_unsaved_buffers(self) -> list[nn.Module]:
         """Return the modules that leave persistent buffers out of the model's state dict."""
@@ -281,7 +287,8 @@ class ModelState:
             if isinstance(weights.get(name), TensorNode)
             and f"torch.{weights[name].dtype}" != str(self.parameters[name].dtype)
         }
-        load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
+        loaded = saved | {"state": by_index, "param_groups": groups}
+        load_optimizer_state(self.optimizer, loaded, converted, is_placed=state.get(PLACED_KEY, False))
 
     def _group_counts(self) -> list[int]:
         return [len(inner.param_groups) for inner in optimizers_in(self.optimizer)]

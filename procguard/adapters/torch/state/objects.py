@@ -92,6 +92,8 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
 def _is_saved_in_optimizer(kind: type, key: str, value: Any) -> bool:
     if internals.is_optimizer_key(key) or (callable(value) and hasattr(kind, key)):  # a wrapped method
         return False
+    if key == "page_mng":  # bitsandbytes' list of all paged buffers, which ``state_dict`` already has
+        return False
     if kind.__module__.startswith("torch.distributed."):  # these have caches of their shards and groups
         return is_value(value) and not key.startswith("_")
     return True

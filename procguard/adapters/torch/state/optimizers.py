@@ -11,6 +11,10 @@ from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import from_plain, to_plain
+from procguard.snapshots.format import KeyPath
+
+PARAMETER_STATE = ("state", "state")
+"""Where an ``OptimizerRecord`` has the state of the parameters."""
 
 
 class OptimizerRecord(TypedDict):
@@ -58,6 +62,10 @@ class OtherOptimizers:
     @property
     def has_shards(self) -> bool:
         return any(map(is_sharded, self._optimizers.values()))
+
+    def overwritable_entries(self, prefix: KeyPath) -> set[KeyPath]:
+        """Return the entries of the record at ``prefix`` whose live tensors a load would drop anyway."""
+        return {(*prefix, "by_index", index, *PARAMETER_STATE) for index in self._optimizers}
 
     def save(self) -> OptimizersRecord:
         record = OptimizersRecord(by_index={}, added={})

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -43,6 +45,23 @@ def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) 
             "implement set_extra_state or _load_from_state_dict",
             join_names(lost, NAMES_MAX),
         )
+
+
+@contextmanager
+def loadable_int8_layers(model: nn.Module) -> Iterator[None]:
+    """Let the LLM.int8 layers of bitsandbytes load a state dict after they have run.
+
+    Their first forward pass moves the scales from the weight to the layer, where a load does not look.
+    """
+    layers: list[Any] = [module for module in model.modules() if hasattr(type(module), "init_8bit_state")]
+    moved = [layer for layer in layers if getattr(layer.weight, "SCB", None) is None]
+    for layer in moved:
+        layer.weight.SCB = layer.state.SCB
+    try:
+        yield
+    finally:
+        for layer in moved:
+            layer.weight.SCB = None
 
 
 def _accepts_strict(model: nn.Module) -> bool:

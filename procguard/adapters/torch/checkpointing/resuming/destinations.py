@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from procguard.adapters.torch.checkpointing.devices import CPU, DeviceMap
+from procguard.adapters.torch.checkpointing.host_pages import populated
 from procguard.adapters.torch.internals import EXTRA_STATE_SUFFIX
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
@@ -29,11 +30,13 @@ class Destinations:
 
     def for_tensor(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
         """Return the live tensor if it may be overwritten, and otherwise a new one."""
-        parameter = self.model.parameter_at(path)
-        fits = _has_shape(live, node)
-        if fits and live.dtype == dtype_named(node.dtype) and self._may_overwrite(live, path):
+        if self._may_overwrite(node, path, live):
             return live.detach()  # type: ignore[no-any-return]
-        like = live if fits else parameter
+        return populated(self._allocate(node, path, live))
+
+    def _allocate(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
+        parameter = self.model.parameter_at(path)
+        like = live if _has_shape(live, node) else parameter
         if self.model.is_read_to_host(path):
             return on_host(node, like)
         if (sharded := _sharded_like(node, like)) is not None:
@@ -46,12 +49,13 @@ class Destinations:
 
     def for_inner_tensor(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
         """Return memory for a part of a tensor subclass, whose layout is unrelated to its parameter's."""
-        fits = _has_shape(live, node) and live.dtype == dtype_named(node.dtype)
-        if fits and self._may_overwrite(live, path):
+        if self._may_overwrite(node, path, live):
             return live.detach()  # type: ignore[no-any-return]
         return self._on_device(node, live)
 
-    def _may_overwrite(self, live: torch.Tensor, path: KeyPath) -> bool:
+    def _may_overwrite(self, node: TensorNode, path: KeyPath, live: Any) -> bool:
+        if not _has_shape(live, node) or live.dtype != dtype_named(node.dtype):
+            return False
         if self.model.parameter_at(path) is not None:
             return True
         if not is_dense(live) or live.is_inference() or 0 in live.stride():

@@ -13,7 +13,7 @@ from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrow
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY
-from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.model import PLACED_KEY, ModelState
 from procguard.errors import UsageError
 from procguard.snapshots.format import Damaged
 from procguard.snapshots.storage.locations import Location
@@ -56,6 +56,7 @@ class StateLoader:
         }
         if (part.replica, part.rank) != (self.replica, self.ranks.rank):
             state["rng"] = None
+        state[PLACED_KEY] = part.devices is not None and part.devices.holds_model
         return state | read_extra(reader)
 
     def load(self, apply: Callable[[Resumed], None], resumed: Resumed) -> None:
