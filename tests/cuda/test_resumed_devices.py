@@ -8,6 +8,8 @@ from torch import nn
 
 from procguard import Checkpointer
 from procguard.adapters.torch.checkpointing import capture
+from procguard.adapters.torch.replicas.manager.resumed_state import ResumedState
+from procguard.client.step.train_state import StateFns
 
 pytestmark = pytest.mark.usefixtures("cuda")
 
@@ -110,3 +112,13 @@ def test_an_object_that_copies_its_state_resumes_on_a_full_device(tmp_path, capl
         torch.cuda.set_per_process_memory_fraction(1.0, device)
     assert table.values.all()
     assert "no room for the saved 'state.table.values'" in caplog.text
+
+
+def test_a_managers_registered_state_keeps_its_devices_when_the_top_of_an_epoch_is_undone():
+    average = Adopting(tensors_on("cuda:1", "cpu"))
+    registered = {"average": StateFns(save=average.state_dict, load=average.load_state_dict)}
+    resumed = ResumedState(nn.Module(), [], lambda: registered, lambda: None, is_mid_epoch=True)
+    resumed.epoch_begins()
+    average.values[0].zero_()
+    resumed.restore()
+    assert described(average.values) == described(tensors_on("cuda:1", "cpu"))

@@ -118,7 +118,7 @@ class Session:
             check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects), caveat=state.caveat),
         )
         with resuming():
-            self._snapshots.resume(self._read, self._load)
+            self._snapshots.resume(self._read, self._load, reads_again=True)
         self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
         self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
@@ -141,7 +141,7 @@ class Session:
         return self._resumed is not None
 
     def load_again(self) -> None:
-        """Undo whatever the script has changed since the load. Only reading it all again proves that."""
+        """Undo whatever the script has changed since the load. Unchanged tensors are not read again."""
         assert self._resumed is not None
         with pause_progress("resume"):
             self._load(

@@ -35,6 +35,8 @@ torch.manual_seed(has_failed)  # the restarted script quantizes other weights, s
 base = nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False))
 if "nf4" in FEATURES:
     base = bitsandbytes.nn.Linear4bit(WIDTH, WIDTH, bias=False, quant_type="nf4").to("cpu")
+elif "llm-int8" in FEATURES:
+    base = bitsandbytes.nn.Linear8bitLt(WIDTH, WIDTH, bias=False, has_fp16_weights=False).to("cpu")
 elif "int8" in FEATURES:
     quantize_(base.requires_grad_(False), Int8WeightOnlyConfig())
 elif "trained-int8" in FEATURES:
@@ -46,11 +48,16 @@ elif "ddp" in FEATURES:
     model = nn.parallel.DistributedDataParallel(model)
 kind = next((OPTIMIZERS[each] for each in FEATURES if each in OPTIMIZERS), torch.optim.AdamW)
 optimizer = kind([each for each in model.parameters() if each.requires_grad], lr=0.01)
+if "evaluated" in FEATURES:
+    with torch.no_grad():
+        model(torch.eye(WIDTH))
 torch.manual_seed(rank)
 with ExitStack() as stack:
     checkpointer = None
     if "PLAIN" not in os.environ:
-        checkpointer = Checkpointer("run", model, optimizer, checkpoint_every=3, snapshot_buffers=0)
+        saved = {"model": model, "optimizer": optimizer}
+        arguments = {"state": saved} if "declared" in FEATURES else saved
+        checkpointer = Checkpointer("run", **arguments, checkpoint_every=3, snapshot_buffers=0)
         stack.enter_context(checkpointer)
     for step in range(checkpointer.step if checkpointer else 0, STEPS):
         if step == 5 and os.environ.get("FAULTS") and rank == dist.get_world_size() - 1:

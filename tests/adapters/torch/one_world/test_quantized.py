@@ -28,7 +28,16 @@ def server():
 
 @pytest.mark.parametrize(
     ("features", "ranks"),
-    [("nf4 8-bit ddp", 3), ("4-bit fsdp", 3), ("int8 fp8", 1), ("trained-int8", 1), ("nf4 bnb-8-bit", 1)],
+    [
+        ("nf4 8-bit ddp", 3),
+        ("4-bit fsdp", 3),
+        ("int8 fp8", 1),
+        ("trained-int8", 1),
+        ("nf4 bnb-8-bit", 1),
+        ("llm-int8", 1),
+        ("llm-int8 evaluated ddp", 3),
+        ("llm-int8 evaluated declared", 1),
+    ],
 )
 def test_a_kill_changes_nothing(job, server, features, ranks):
     world = World(job, server, "quantized", features)

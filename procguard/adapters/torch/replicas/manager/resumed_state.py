@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -61,6 +62,8 @@ class ResumedState:
         self._resumed_groups = self._copy_groups()
         self._groups: list[dict[str, Any]] = []
         self._registered_state: dict[str, Any] | None = None
+        self._devices: dict[tuple[str, str], torch.device] = {}
+        """Where each tensor of ``_registered_state`` was, by its key and path."""
 
     def epoch_begins(self) -> None:
         """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
@@ -94,7 +97,7 @@ class ResumedState:
         self._restore_groups(self._groups)
         parts = self._get_registered_state()
         for key, state in (self._registered_state or {}).items():
-            parts[key].load(transform(state, lambda path, value: value))
+            parts[key].load(transform(state, partial(self._on_its_device, key)))
 
     def _digest_weights(self) -> dict[str, bytes]:
         """Read all of each parameter, because a write through ``.data`` leaves no other trace."""
@@ -114,9 +117,17 @@ class ResumedState:
 
     def _copy_registered_state(self) -> dict[str, Any]:
         return {
-            key: transform(registered.save(), _host_copy)
+            key: transform(registered.save(), partial(self._copy_to_host, key))
             for key, registered in self._get_registered_state().items()
         }
+
+    def _copy_to_host(self, key: str, path: str, value: Any) -> Any:
+        if isinstance(value, torch.Tensor):
+            self._devices[key, path] = value.device
+        return _host_copy(path, value)
+
+    def _on_its_device(self, key: str, path: str, value: Any) -> Any:
+        return value.to(self._devices[key, path]) if isinstance(value, torch.Tensor) else value
 
     def _copy_groups(self) -> list[dict[str, Any]]:
         return [
