@@ -31,6 +31,7 @@ ONE_WORLD_PARTS = {
     "lost_node": 8,
     "snapshots": 3,
     "streams": 1,
+    "resume": 2,
 }
 """The minutes that each part takes."""
 SUITE = (
@@ -57,6 +58,7 @@ SUITE = (
         Benchmark(f"one_world.{part}", minutes, (f"--part {part}",))
         for part, minutes in ONE_WORLD_PARTS.items()
     ),
+    Benchmark("resume_memory", 1),
     Benchmark("resume_check", 0.4),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),
