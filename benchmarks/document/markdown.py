@@ -1,8 +1,6 @@
 """Fills a Markdown template with measurements. Pure.
 
-``{{commit}}`` becomes the commit of the page, at which most of the reports were measured.
-``{{commit; benchmark; ...}}`` becomes the commits of those reports.
-``{{benchmark}}`` becomes the command of a report, and its commit if that is not the page's.
+``{{benchmark}}`` becomes the command of a report.
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
 ``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
 ``{{benchmark; *}}`` becomes a table of all cases.
@@ -13,7 +11,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from statistics import mode
 from typing import Any
 
 Json = Mapping[str, Any]
@@ -25,20 +22,16 @@ def render(template: str, reports: Mapping[str, Json | None], range_word: str = 
     """Replace all placeholders. ``reports`` has None for a benchmark that has not been run."""
 
     measured = [report for report in reports.values() if report]
-    commit: str = mode(report["commit"] for report in measured)
 
     def replace(match: re.Match[str]) -> str:
         benchmark, *selector = match[1].split("; ")
         if benchmark == "goals":
-            return _goals(measured, selector, commit)
-        if benchmark == "commit":
-            commits = [each["commit"] for name in selector if (each := reports[name])]
-            return ", ".join(dict.fromkeys(commits)) if selector else commit
+            return _goals(measured, selector)
         report = reports[benchmark]
         if report is None:
             return "not measured" if selector else f"Run `make bench ONLY={benchmark}` to measure this."
         if not selector:
-            return _origin(report, commit)
+            return _origin(report)
         if selector[-1] == "#":
             return result({**find(report, *selector[:-1]), "unit": ""}, range_word)
         return _table(report) if selector == ["*"] else result(find(report, *selector), range_word)
@@ -88,20 +81,13 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
-def _other_commit(report: Json, commit: str) -> str:
-    return "" if report["commit"] == commit else f" (at commit {report['commit']})"
-
-
-def _origin(report: Json, commit: str) -> str:
+def _origin(report: Json) -> str:
     commands = " and ".join(f"`{command}`" for command in report["commands"])
-    text = f"Source: {commands}{_other_commit(report, commit)}."
-    if report.get("busy"):
-        text += f" The machine was not idle: {report['busy']}."
-    return text
+    return f"Source: {commands}."
 
 
-def _goals(reports: Sequence[Json], featured: Sequence[str], commit: str) -> str:
-    labeled = [(f"`{report['benchmark']}`{_other_commit(report, commit)}", report) for report in reports]
+def _goals(reports: Sequence[Json], featured: Sequence[str]) -> str:
+    labeled = [(f"`{report['benchmark']}`", report) for report in reports]
     targets = [(label, target) for label, report in labeled for target in report["targets"]]
     if unknown := set(featured) - {target["name"] for _, target in targets}:
         raise LookupError(f"no report has the targets {sorted(unknown)}; update the template")

@@ -62,10 +62,9 @@ def test_a_placeholder_renders_the_selected_result_and_raises_if_it_is_ambiguous
             render(invalid, REPORTS)
 
 
-def test_the_page_has_the_commit_of_most_reports_and_names_that_of_each_other_report() -> None:
-    other = REPORTS["quorum"] | {"commands": ["heal"], "commit": "def5"}
-    text = render("{{commit}} {{quorum}} {{heal}}", REPORTS | {"heal": other, "step": other})
-    assert text == "def5 Source: `python -m benchmarks.quorum` (at commit abc1234). Source: `heal`."
+def test_a_source_is_the_command_without_the_circumstances_of_its_run() -> None:
+    report = REPORTS["quorum"] | {"busy": "40 % of its CPU before this began"}
+    assert render("{{quorum}}", {"quorum": report}) == "Source: `python -m benchmarks.quorum`."
 
 
 def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names() -> None:
@@ -75,12 +74,6 @@ def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names(
     assert "| Fast ≤ 1 | 0 |" in text and text.count("Slow") == 1
     with pytest.raises(LookupError, match="renamed"):
         render("{{goals; renamed}}", REPORTS)
-
-
-def test_a_table_from_several_reports_names_each_of_their_commits_once() -> None:
-    other = REPORTS["quorum"] | {"commit": "def5"}
-    reports = REPORTS | {"heal": other, "step": other, "unmeasured": None}
-    assert render("{{commit; quorum; heal; unmeasured; step}}", reports) == "abc1234, def5"
 
 
 def test_long_times_are_in_minutes_and_a_case_without_trials_is_not_measured() -> None:
