@@ -31,7 +31,7 @@ class Destinations:
     def for_tensor(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
         """Return the live tensor if it may be overwritten, and otherwise a new one."""
         if self._may_overwrite(node, path, live):
-            return live.detach()  # type: ignore[no-any-return]
+            return live.detach()
         return populated(self._allocate(node, path, live))
 
     def _allocate(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
@@ -50,7 +50,7 @@ class Destinations:
     def for_inner_tensor(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
         """Return memory for a part of a tensor subclass, whose layout is unrelated to its parameter's."""
         if self._may_overwrite(node, path, live):
-            return live.detach()  # type: ignore[no-any-return]
+            return live.detach()
         return self._on_device(node, live)
 
     def _may_overwrite(self, node: TensorNode, path: KeyPath, live: Any) -> bool:
