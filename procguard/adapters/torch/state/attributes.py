@@ -10,18 +10,20 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from types import FunctionType
 from typing import Any, TypedDict
 
 import torch
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state import objects, rng, transforms
 from procguard.adapters.torch.state.graph import ITEMS_MAX, Node, ObjectGraph, is_defined_by_script, join
 from procguard.adapters.torch.state.object_values import (
     DECODING_ERRORS,
     REMOVED,
     ObjectDecoder,
     ObjectEncoder,
+    has_omission,
     omitted,
 )
 from procguard.adapters.torch.state.shortcuts.settled import SettledModules
@@ -72,6 +74,8 @@ class _Watch:
     identities: dict[str, int] = field(default_factory=dict)
     changed: set[str] = field(default_factory=set)
     """A member that has changed once is saved from then on, and is no longer compared."""
+    transforms: set[str] = field(default_factory=set)
+    """The members of a dataset that were transforms when training began."""
 
     def only_mode(self) -> dict[str, bool] | None:
         """Return the members to save if only ``train()`` or ``eval()`` has changed them."""
@@ -139,6 +143,8 @@ class Attributes:
                     self._homes.setdefault(id(value), (watch.node.path, key))
                 watch.initial[key] = self._signature(watch.node, key, value)
                 watch.identities[key] = id(value)
+                if watch.node.is_data and transforms.holds_transform(value):
+                    watch.transforms.add(key)
                 if type(value) in SCALARS:
                     watch.scalars[key] = value
                 elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
@@ -271,12 +277,36 @@ class Attributes:
             return value
         if watch.node.is_data and not rng.is_generator(value):
             is_new_object = not objects.is_value(value) and self.graph.path_of(value) is None
-            if is_new_object or _is_too_large(self._signature(watch.node, key, value)):
-                return omitted(value)  # a cache, or a file that the dataset opens on first use
+            if is_new_object and not (type(value) is FunctionType or transforms.can_save(value, self.graph)):
+                return omitted(value)  # such as a file that the dataset opens on first use
+            if _is_too_large(self._signature(watch.node, key, value)):
+                return omitted(value)  # a cache
+        encoder.is_in_dataset = watch.node.is_data
         try:
             return encoder.encode(value)
         except Exception:  # noqa: BLE001  # the script's methods must not end a healthy job
             return omitted(value)
+        finally:
+            encoder.is_in_dataset = False
+
+    def unsaved_data(self, record: AttributesRecord) -> list[str]:
+        """Return the paths of the changed transforms and lists of samples that ``record`` lacks.
+
+        A dataset's other omitted members are caches and open files, which it fills or opens again.
+        """
+        paths = []
+        for path, members in record["members"].items():
+            watch = self._watches[path]
+            if not watch.node.is_data or watch.declares:
+                continue
+            for key, saved in members.items():
+                value = _member(watch.node.get(), key, None)
+                is_transform = key in watch.transforms or type(value) is FunctionType
+                was_large = _is_too_large(watch.initial.get(key))
+                are_samples = was_large and type(value) is list and watch.is_original(key, value)
+                if (is_transform or are_samples) and has_omission(saved):
+                    paths.append(join(path, key))
+        return paths
 
     def _declared_state(self, encoder: ObjectEncoder, owner: Any) -> Any:
         declaration = None if owner is None else objects.declaration_of(owner)

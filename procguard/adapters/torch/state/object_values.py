@@ -12,7 +12,7 @@ import copy
 import enum
 from collections.abc import Callable
 from functools import cached_property
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,10 +20,11 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from procguard.adapters.torch.state import objects
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.state import objects, transforms
 from procguard.adapters.torch.state.graph import ObjectGraph, join
 from procguard.adapters.torch.state.shortcuts import logs
-from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense
+from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense, signature
 from procguard.adapters.torch.state.values import (
     MAPPINGS,
     SCALARS,
@@ -55,6 +56,13 @@ def omitted(value: Any) -> dict[str, Any]:
     return {TYPE_KEY: "omitted", "class": type(value).__name__, "name": name if type(name) is str else ""}
 
 
+def has_omission(encoded: Any) -> bool:
+    """Return whether any part of an encoded value could not be saved."""
+    if isinstance(encoded, dict):
+        return tag_of(encoded) == "omitted" or any(map(has_omission, encoded.values()))
+    return isinstance(encoded, (list, tuple)) and any(map(has_omission, encoded))
+
+
 def device_name(device: torch.device) -> str:
     """Name a device for a tensor's record. The current one has no index, as in an encoded record."""
     return device.type if torch.empty(0, device=device.type).device == device else str(device)
@@ -72,6 +80,8 @@ class ObjectEncoder(Encoder):
         self._weights: dict[object, str] = {}
         self._numbers: dict[int, tuple[int, Any]] = {}
         """Each object that was encoded, with the number by which later occurrences refer to it."""
+        self.is_in_dataset = False
+        """Whether the next value belongs to a dataset, so that its callables are transforms."""
 
     def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
         kind = type(value)
@@ -144,7 +154,12 @@ class ObjectEncoder(Encoder):
         base = next((base for base in objects.CONTAINER_BASES if isinstance(value, base)), None)
         is_part = not objects.is_value(value) and objects.is_part_of(value, None, follows_libraries=False)
         is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
-        if base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
+        if self.is_in_dataset and type(value) is FunctionType and (name := transforms.function_name(value)):
+            return {TYPE_KEY: "function", "name": name}
+        if self.is_in_dataset and transforms.can_save(value, self._graph):
+            signature(objects.members_of(value), self._graph, is_data=True)  # raises for a large vocabulary
+            record["children"] = list(internals.children_of(value)) if isinstance(value, nn.Module) else []
+        elif base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
             return omitted(value)
         record["number"] = len(self._numbers)
         self._numbers[id(value)] = record["number"], value
@@ -308,6 +323,8 @@ class ObjectDecoder(Decoder):
             return member_of(kind, saved["name"], self.decode(saved["value"], None))
         if tag == "object":
             return self._object(saved, live)
+        if tag == "function" and (function := transforms.script_function(saved["name"])):
+            return function
         if tag == "omitted" and saved["name"] and saved == omitted(live):
             return live
         if tag == "container":
@@ -342,10 +359,14 @@ class ObjectDecoder(Decoder):
         is_free = self._graph.path_of(live) is None and not any(
             live is known for known in self._objects.values()
         )
+        if "children" in saved and isinstance(live, nn.Module):
+            is_free &= list(internals.children_of(live)) == saved["children"]
         if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):
             target = live if items is None else objects.refilled(live, items)
         elif kind is not None and _can_create(kind):
             target = _create(kind, items)
+        elif kind is not None and "children" in saved and transforms.can_create(kind, self._graph):
+            target = transforms.create(kind, saved["children"])
         elif type(live) is kind and not self._graph.is_excluded(live):
             target = live
         else:

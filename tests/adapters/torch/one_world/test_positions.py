@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -15,7 +17,9 @@ from torch.utils.data import DataLoader
 
 from procguard import Checkpointer
 from procguard.adapters.torch.internals.loaders import existing_iterators
+from procguard.adapters.torch.state import transforms
 from procguard.adapters.torch.state.data import caveats, position, turns
+from procguard.adapters.torch.state.graph import ObjectGraph
 from tests.adapters.torch.one_world.generated.sources import (
     KeepsIterator,
     Mixing,
@@ -160,3 +164,33 @@ def test_an_iterator_from_before_the_checkpointer_is_named_at_the_first_snapshot
                 saver.end_step()
     assert caveats.UNFOLLOWED in caplog.text
     assert "The job is protected" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        (lambda dataset: vars(dataset).update(transform=lambda row: -row), "dataset.transform"),
+        (lambda dataset: dataset.transform.transforms.append(torch.neg), "dataset.transform.transforms"),
+        (lambda dataset: dataset.files.reverse(), "dataset.files"),
+        (lambda dataset: vars(dataset).update(lock=threading.Lock(), cache=dataset.files.copy()), None),
+    ],
+)
+def test_a_change_to_the_data_that_cannot_be_saved_is_named_but_a_cache_is_not(
+    tmp_path, caplog, change, named
+):
+    loader = DataLoader(Samples(4))
+    loader.dataset.files = [(f"{index}.jpg", index) for index in range(1000)]
+    loader.dataset.transform.transforms.append(torch.abs)
+    with Checkpointer(tmp_path, state={"unused": {}}, loader=loader, snapshot_every=1) as saver:
+        for _ in saver.epochs(1):
+            change(loader.dataset)
+            for _ in loader:
+                saver.end_step()
+    assert (caveats.UNSAVED_DATA.format(named) if named else "The job is protected") in caplog.text
+
+
+def test_a_checkpoint_cannot_name_foreign_code_as_a_transform():
+    graph = ObjectGraph({"dataset": Samples(2)})
+    assert transforms.script_function("shutil:rmtree") is None
+    assert transforms.script_function(f"{__name__}:torch.load") is None
+    assert not any(transforms.can_create(kind, graph) for kind in (partial, pytest.MarkDecorator, Samples))

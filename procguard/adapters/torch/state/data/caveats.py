@@ -36,6 +36,10 @@ UNFOLLOWED = (
     "the script keeps a DataLoader's iterator across steps, and a restart begins it again. Pass that loader "
     "as a training loader and create its iterator during training, or create a new one for each evaluation"
 )
+UNSAVED_DATA = (
+    "training has changed {}, which cannot be saved. Derive it from the epoch at the start of every epoch, "
+    "or give its owner state_dict() and load_state_dict()"
+)
 IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do that in the dataset"
 
 
@@ -44,6 +48,7 @@ def caveat_of(origin: Origin, layers: Layers) -> str:
     journal = origin.journal
     is_untracked = layers.is_custom and not journal.counts and journal.requests > len(journal.epochs)
     lacks_history = journal.has_spent_passes or (origin.turns is not None and origin.turns.has_gaps)
+    unsaved = [path for tracker in journal.trackers for path in tracker.unsaved_data]
     reasons = {
         OVERLAP: any(tracker.has_overlapping_passes for tracker in journal.trackers),
         UNORDERED: not all(tracker.is_ordered for tracker in journal.trackers),
@@ -54,5 +59,6 @@ def caveat_of(origin: Origin, layers: Layers) -> str:
         EARLY_ITERATOR: is_untracked and journal.is_one_shot,
         OTHER_THREAD: is_untracked and bool(layers.trackers),
         IRREGULAR: layers.is_custom and not journal.is_regular and lacks_history,
+        UNSAVED_DATA.format(" and ".join(unsaved[:2])): bool(unsaved),
     }
     return next((text for text, applies in reasons.items() if applies), "")

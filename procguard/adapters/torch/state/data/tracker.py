@@ -62,6 +62,7 @@ class LoaderTracker:
         spent: makes the next pass a spent one, with this many batches. See ``journal``.
         placeholder: what a replay yields in place of a trained batch.
         needs_stand_in: whether that has to be a real batch, because an error in a wrapper would be final.
+        unsaved_data: the changed attributes of the dataset that the latest record lacks.
         samplers: functions that return the objects which choose the indices, by their path.
     """
 
@@ -81,6 +82,7 @@ class LoaderTracker:
         self._stand_in: Any = None
         self.needs_stand_in = self.was_carried_over = False
         self.has_overlapping_passes = self.has_unsaved_list = False
+        self.unsaved_data: list[str] = []
         self._first_tensor: Callable[[], Any] = lambda: None
         self.samplers = {
             path: node.get for path, node in self.attributes.graph.nodes.items() if not node.is_data
@@ -96,6 +98,9 @@ class LoaderTracker:
         self._initial_order = self.attributes.capture(_is_order, declared=False)
         self._rng = rng.FrequentReader()
         self._workers = WorkerLog(is_persistent=bool(loader.persistent_workers and loader.num_workers))
+        parts = [node.get() for node in self.attributes.graph.nodes.values()]
+        self._first_transforms = list(filter(callable, parts)) if self._workers.is_persistent else []
+        """Persistent workers keep a transform that the script replaces, so a resume needs it for them."""
         self._is_read_ahead = not (loader.num_workers or self.is_stream)
         """Whether a wrapper may load samples in this process before the training loop wants them."""
         self._was_ahead = False
@@ -359,6 +364,7 @@ class LoaderTracker:
         may_reload: bool = False,
     ) -> LoaderRecord:
         attributes = self.attributes.save()
+        self.unsaved_data = self.attributes.unsaved_data(attributes)
         draws = {number: draw for number, draw in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),

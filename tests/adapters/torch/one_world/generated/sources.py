@@ -11,17 +11,54 @@ from torch.utils import data
 from torch.utils.data import DataLoader
 
 
+class Scale(torch.nn.Module):
+    def __init__(self, factor):
+        super().__init__()
+        self.factor = factor
+
+    def forward(self, row):
+        return row * self.factor
+
+
+class Compose:
+    def __init__(self, *transforms):
+        self.transforms = list(transforms)
+
+    def __call__(self, row):
+        for transform in self.transforms:
+            row = transform(row)
+        return row
+
+
+def negated(row):
+    return -row
+
+
+LATER_TRANSFORMS = {
+    "function": lambda: negated,
+    "composed": lambda: Compose(Scale(2), negated),
+    "sequential": lambda: torch.nn.Sequential(Scale(2), torch.nn.Tanh()),
+}
+
+
+def begin_phase(example, loader, epoch):
+    """Replace the transform once, so that a resume in a later epoch does not repeat the assignment."""
+    if epoch == 1 and "transform" in example and type(loader) is DataLoader:
+        loader.dataset.transform = LATER_TRANSFORMS[example["transform"]]()
+
+
 class Samples(data.Dataset):
     def __init__(self, length, is_noisy=False):
         self.rows = torch.randn(length, 4, generator=torch.Generator().manual_seed(length))
         self.is_noisy = is_noisy
         self.own = np.random.default_rng(length)
+        self.transform = Compose()
 
     def __len__(self):
         return len(self.rows)
 
     def __getitem__(self, index):
-        row = self.rows[index]
+        row = self.transform(self.rows[index])
         if self.is_noisy:
             row = row + (torch.rand(()) + random.random() + np.random.rand() + self.own.random()) / 10
         return {"x": row, "labels": index % 2, "input_ids": torch.tensor([index % 5])}

@@ -23,6 +23,7 @@ CHOICES = {
     "recreates": [True],
     "renews_iterator_in": [1, 2],
     "stops_after": [0, 1],
+    "transform": list(sources.LATER_TRANSFORMS),
 }
 
 
@@ -52,6 +53,7 @@ def train(example, attempt):
         for epoch in saver.epochs(example.get("epochs", 3)):
             loader = loaders[0] if loaders else saver.follow(loader_of(example))
             sources.set_epoch(loader, epoch)
+            sources.begin_phase(example, loader, epoch)
             has_iterator = isinstance(loader, sources.KeepsIterator) and loader.running is not None
             if has_iterator and epoch == example.get("renews_iterator_in"):
                 loader.start()

@@ -88,6 +88,7 @@ CHOICES = {
     "combined": ["min_size", "max_size_cycle"],
     "passes_loader": [True],
     "keeps_gradients": [True],
+    "transform": list(sources.LATER_TRANSFORMS),
 }
 CONFLICTS = (
     ("accumulate_grad_batches", "GradientAccumulationScheduler"),
@@ -151,6 +152,7 @@ def module_of(example, record):
             self.log("loss at the start", self.network.head.bias[0])
 
         def on_train_epoch_start(self):
+            sources.begin_phase(example, self.trainer.train_dataloader, self.current_epoch)
             self.log("loss before the epoch", self.network.head.bias[0])
 
         def training_step(self, batch, batch_idx):
