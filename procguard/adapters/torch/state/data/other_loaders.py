@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.internals import loaders
+from procguard.adapters.torch.state.attributes import empty_record
 from procguard.adapters.torch.state.data.records import LoaderRecord, OtherLoadersRecord
 from procguard.adapters.torch.state.data.tracker import (
     LoaderTracker,
@@ -52,6 +53,7 @@ class OtherLoaders:
         self._pending: dict[str, list[LoaderRecord | None]] = {}
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
+        self._first_generators: dict[LoaderTracker, int] = {}
         self.has_unsaved_position = False
         watch_loaders()
         for iterator in list(_batches_read):
@@ -68,8 +70,13 @@ class OtherLoaders:
             return
         trackers.append(tracker)
         record = self._pending[name].pop(0) if self._pending.get(name) else None
+        self._first_generators[tracker] = tracker.checksum_of_generators()
         # With the same total, the script has repeated every pass, such as Lightning's sanity check.
         if record and record["total"] != tracker.total:
+            # A generator that has moved is shared, as with the training loader, which has restored it.
+            if record.get("first_generators") != self._first_generators[tracker]:
+                record = {**record, "attributes": empty_record()}
+            self._first_generators[tracker] = record.get("first_generators", 0)
             tracker.rewind()
             tracker.resume = record
             tracker.total = record["total"]
@@ -96,20 +103,21 @@ class OtherLoaders:
             trackers = [tracker for tracker in trackers if not tracker.was_carried_over]
             pending = self._pending.get(name, [])
             if name in self._reused or len(trackers) + len(pending) <= 1:
-                records[name] = [*map(_record_of, trackers), *pending]
+                records[name] = [*map(self._record_of, trackers), *pending]
             else:  # the script creates a loader for each pass
                 records[name] = [None, None]
         return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
 
     def load(self, record: OtherLoadersRecord) -> None:
         self._trackers = {}
+        self._first_generators = {}
         self._reused = set(record["reused"])
         self._pending = {name: list(saved) for name, saved in record["loaders"].items()}
 
-
-def _record_of(tracker: LoaderTracker) -> LoaderRecord:
-    # The training loader may share the sampler's generator, and advance it before this loader's next pass.
-    return tracker.save_between_passes(with_attributes=False, with_generators=False)
+    def _record_of(self, tracker: LoaderTracker) -> LoaderRecord:
+        record = tracker.save_between_passes(with_attributes=False)
+        record["first_generators"] = self._first_generators[tracker]
+        return record
 
 
 @cache

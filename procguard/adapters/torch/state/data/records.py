@@ -117,6 +117,8 @@ class FirstBatchRecord(TypedDict):
 
 class _OptionalLoaderEntries(TypedDict, total=False):
     first_batch: FirstBatchRecord | None
+    first_generators: int
+    """For an evaluation loader, the checksum of its own generators before its first pass."""
     has_ended: bool
     """Whether a later record describes a later pass over the same loader."""
 

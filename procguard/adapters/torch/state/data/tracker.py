@@ -25,7 +25,7 @@ from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import objects, rng
-from procguard.adapters.torch.state.attributes import Selector, empty_record
+from procguard.adapters.torch.state.attributes import Selector
 from procguard.adapters.torch.state.data.contents import watch_batch
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
@@ -132,6 +132,14 @@ class LoaderTracker:
     @property
     def has_lost_workers(self) -> bool:
         return self._workers.are_lost
+
+    def checksum_of_generators(self) -> int:
+        """Return a checksum of the states of the generators that the loader and its dataset hold."""
+        checksum = 0
+        for leaf in internals.tree_leaves(self.attributes.capture(_is_generator, declared=False)):
+            is_array = isinstance(leaf, (torch.Tensor, np.ndarray))
+            checksum = zlib.crc32(repr(leaf.tolist() if is_array else leaf).encode(), checksum)
+        return checksum
 
     def carry_over(self) -> None:
         """Call at an origin that the current pass outlives."""
@@ -401,12 +409,10 @@ class LoaderTracker:
         states = self._workers_record(0 if self.is_stream else skipped)["states"]
         return ReloadRecord(skipped=skipped, states=states, stream=self._stream_record(skipped))
 
-    def save_between_passes(self, *, with_attributes: bool, with_generators: bool = True) -> LoaderRecord:
+    def save_between_passes(self, *, with_attributes: bool) -> LoaderRecord:
         attributes = self.attributes.save()
         if not with_attributes:
-            attributes = (
-                self.attributes.capture(_is_generator, declared=False) if with_generators else empty_record()
-            )
+            attributes = self.attributes.capture(_is_generator, declared=False)
         workers = self._workers_record(self._yielded) if self._workers.is_persistent else None
         if self.resume is not None:  # the loader has had no pass since the resume
             workers = self.resume["workers"]

@@ -84,6 +84,16 @@ RARE_EXAMPLES = [
         "transformers",
         {"form": "counts epochs", "gradient_accumulation_steps": 3, "faults": [("crash", 0.59)]},
     ),
+    (
+        "transformers",
+        {
+            "eval_on_start": True,
+            "load_best_model_at_end": True,
+            "train_sampling_strategy": "group_by_length",
+            "workers": PERSISTENT,
+            "faults": [("crash", 0.38), ("crash", 0.96)],
+        },
+    ),
     ("transformers", {"form": "stream", "logging_strategy": "epoch", "faults": [("stop", 0.35)]}),
 ]
 """These have resumed wrongly, and a few dozen random examples would not include them."""
