@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 
 from tests.cuda import emulator
+from tests.cuda.tables import TABLES
 
 if __name__ == "__main__":
     library = emulator.build(sys.prefix)
-    command = [sys.executable, "-m", "pytest", "-o", f"testpaths={Path(__file__).parent}", *sys.argv[1:]]
+    options = "-p", "tests.cuda.tables", "-o", f"testpaths=tests/cuda {' '.join(TABLES)}"
+    command = [sys.executable, "-m", "pytest", *options, *sys.argv[1:]]
     os.execve(sys.executable, command, os.environ | {"LD_PRELOAD": str(library)})

@@ -42,6 +42,8 @@ def assert_undisturbed(world):
         "evaluation",
         "evaluation_during_an_asynchronous_collective",
         "evaluation_on_a_thread",
+        "long_kernel_on_one_rank",
+        "long_kernel_during_an_asynchronous_collective",
         "uneven_pipeline",
     ],
 )

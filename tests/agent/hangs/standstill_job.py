@@ -5,6 +5,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
+from tests.harness.devices import ON_GPU
+
 SCRIPT = Path(__file__).parents[1] / "scripts" / "standstill.py"
 LAUNCHER = """
 import os
@@ -32,6 +36,8 @@ class StandstillJob:
     def __init__(self, job, act, *, nodes=1, is_quick=True):
         self._job = job
         if nodes > 1:
+            if ON_GPU:
+                pytest.skip("the emulated NCCL has no network")
             job.use_hosts(nodes)
             del job.variables["TMPDIR"]  # each host has its own
         options = "--checkpoint-dir=run", f"--nnodes={nodes}", f"--nproc-per-node={3 // nodes}"

@@ -19,6 +19,11 @@ import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 
 from procguard.adapters.torch import Checkpointer  # noqa: E402
+from tests.harness.devices import BACKEND, DEVICE, ON_GPU, select_device  # noqa: E402
+
+
+def ones(size):
+    return torch.ones(size, device=DEVICE)
 
 
 def pause():
@@ -31,22 +36,44 @@ def evaluation():
         pause()
 
 
-def evaluation_during_an_asynchronous_collective():
+def long_kernel():
+    if ON_GPU:
+        from tests.cuda.emulator import kernels
+
+        kernels.occupy_until(Path("go"))
+        ones(1).item()
+    else:
+        pause()
+
+
+def long_kernel_on_one_rank():
+    if rank == 0:
+        long_kernel()
+    dist.all_reduce(metric := ones(1))
+    metric.item()
+
+
+def long_kernel_during_an_asynchronous_collective():
+    evaluation_during_an_asynchronous_collective(long_kernel)
+
+
+def evaluation_during_an_asynchronous_collective(evaluate=pause):
     """The flight recorder shows a cycle."""
     if rank == 0:
-        work = dist.all_reduce(torch.ones(1), group=other_group, async_op=True)
-        pause()
+        work = dist.all_reduce(ones(1), group=other_group, async_op=True)
+        evaluate()
         dist.barrier()
         work.wait()
     else:
         dist.barrier()
-        dist.all_reduce(torch.ones(1), group=other_group)
+        dist.all_reduce(ones(1), group=other_group)
 
 
 def evaluation_on_a_thread():
     """All main threads are blocked in a cycle."""
 
     def evaluate():
+        select_device()
         evaluation()
         dist.barrier(other_group)
 
@@ -59,24 +86,24 @@ def evaluation_on_a_thread():
 
 def uneven_pipeline():
     if rank > 0:
-        dist.recv(torch.ones(1), rank - 1)
+        dist.recv(ones(1), rank - 1)
     if rank == 1:
         pause()
     if rank < 2:
-        dist.send(torch.ones(1), rank + 1)
+        dist.send(ones(1), rank + 1)
     dist.barrier()
 
 
 def large_collective():
     pause()
-    dist.all_reduce(torch.ones(1 << 22))
+    dist.all_reduce(ones(1 << 22))
 
 
 def large_transfers():
     """Each rank waits for the previous one, whose send the flight recorder does not show."""
     pause()
-    work = dist.isend(torch.ones(1 << 22), (rank + 1) % 3)
-    dist.recv(torch.ones(1 << 22), (rank - 1) % 3)
+    work = dist.isend(ones(1 << 22), (rank + 1) % 3)
+    dist.recv(ones(1 << 22), (rank - 1) % 3)
     work.wait()
 
 
@@ -85,13 +112,26 @@ def mismatch():
         dist.barrier()
 
 
+def metric_on_one_rank():
+    """Under NCCL, the call returns, and the rank then waits for its GPU."""
+    if rank == 1:
+        dist.all_reduce(metric := ones(1))
+        metric.item()
+    dist.barrier(other_group)
+
+
+def cycle_in_a_first_collective():
+    if rank == 1:
+        dist.barrier(unused_group)
+
+
 def cycle():
     if rank == 1:
         dist.barrier(other_group)
 
 
 def cycle_of_receives():
-    dist.recv(torch.ones(1), (rank + 1) % 3)
+    dist.recv(ones(1), (rank + 1) % 3)
 
 
 def stopped_rank():
@@ -99,15 +139,18 @@ def stopped_rank():
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
-dist.init_process_group("gloo")
+select_device()
+dist.init_process_group(BACKEND)
 rank, other_group = dist.get_rank(), dist.new_group()
-model = torch.nn.Linear(4, 4).requires_grad_(False)
+unused_group = dist.new_group()
+dist.barrier(other_group)  # NCCL connects in the first collective, which blocks even if it is asynchronous
+model = torch.nn.Linear(4, 4, device=DEVICE).requires_grad_(False)
 with Checkpointer(None, model) as checkpointer:
     for step in range(checkpointer.step, 20):
         if step == 10 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
             Path(f"pid.{rank}").write_text(f"{os.getpid()}\n{os.uname().nodename}\n")
             globals()[sys.argv[1]]()
-        dist.all_reduce(gradient := torch.ones(4))
+        dist.all_reduce(gradient := ones(4))
         model.bias -= gradient
         checkpointer.end_step()
         time.sleep(0.05)

@@ -10,6 +10,7 @@ The emulator can test ordering, blocking and memory use. It cannot test speed, d
 from __future__ import annotations
 
 import ctypes
+import hashlib
 import os
 import subprocess
 import sysconfig
@@ -22,9 +23,11 @@ LIBRARY = "libcuda.so.1"
 
 def build(directory):
     """Compile the library against the headers in PyTorch's wheels, if it is outdated. Return its path."""
-    library = Path(directory, LIBRARY).resolve()
-    sources = [*HERE.glob("*.cpp"), *HERE.glob("*.h")]
-    if library.exists() and all(each.stat().st_mtime < library.stat().st_mtime for each in sources):
+    sources = sorted([*HERE.glob("*.cpp"), *HERE.glob("*.h")])
+    # Several checkouts may share an environment.
+    version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:16]
+    library = Path(directory, "emulator", version, LIBRARY).resolve()
+    if library.exists():
         return library
     packages = Path(sysconfig.get_path("platlib"))
     headers = [*packages.glob("nvidia/*/include"), packages / "triton/backends/nvidia/include"]
@@ -33,6 +36,7 @@ def build(directory):
         raise SystemExit(f"{packages} has no CUDA build of PyTorch; run `make test-cuda`")
     options = ["-std=c++20", "-O1", "-Wall", "-shared", "-fPIC", "-pthread", f"-Wl,-soname,{LIBRARY}"]
     options += [f"-isystem{each}" for each in headers]
+    library.parent.mkdir(parents=True, exist_ok=True)
     subprocess.run([os.environ.get("CXX", "g++"), *options, *HERE.glob("*.cpp"), "-o", library], check=True)
     return library
 

@@ -37,9 +37,15 @@ _queued = {}
 _tickets = itertools.count(1)
 
 
-@cache
 def install():
     """Register the kernels. A process may fork afterward, as long as it has queued nothing."""
+    register()
+    torch.cuda._is_in_bad_fork = lambda: False  # there is no context that a fork could break
+
+
+@cache
+def register():
+    """Register the kernels, and keep PyTorch's rule that a fork of a CUDA process cannot use CUDA."""
     library = torch.library.Library("aten", "IMPL")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch warns about overriding kernels
@@ -56,7 +62,6 @@ def install():
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
     torch.backends.cuda.enable_cudnn_sdp(False)
-    torch.cuda._is_in_bad_fork = lambda: False  # there is no context that a fork could break
     atexit.register(setattr, variable("interpreter_exits"), "value", 1)
     return library  # the cache keeps the registrations alive
 
@@ -64,6 +69,11 @@ def install():
 def occupy(seconds):
     """Queue a slow kernel in the current stream, so that the host runs ahead of the device."""
     _enqueue(partial(time.sleep, seconds), _stream_of(torch.device("cuda")))
+
+
+def occupy_until(path):
+    """Queue a kernel that runs until a file exists. Like a real kernel, it has no Python frame."""
+    _runtime.occupy_until(_stream_of(torch.device("cuda")), os.fsencode(path))
 
 
 def block():

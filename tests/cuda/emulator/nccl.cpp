@@ -64,6 +64,12 @@ int physical(int device) {
   return visible ? std::atoi(visible + (device > 0)) : device;
 }
 
+// The launchers of one job stand for different nodes, each with its own devices.
+int node() {
+  const char* rank = std::getenv("GROUP_RANK");
+  return rank ? std::atoi(rank) : 0;
+}
+
 void sleep_ms(long milliseconds) { std::this_thread::sleep_for(std::chrono::milliseconds(milliseconds)); }
 
 }  // namespace
@@ -106,7 +112,7 @@ struct ncclComm {
   // initTransportsRank (src/init.cc) waits for all ranks, and rejects two on one device.
   ncclResult_t initialize(const std::string& name) {
     if (!bootstrap.connect(name + "-bootstrap", rank, size) || !network.connect(name, rank, size)) return ncclInternalError;
-    auto devices = gather_on_host(physical(device));
+    auto devices = gather_on_host(node() * emulator::DEVICE_COUNT + physical(device));
     if (devices.empty()) return ncclInternalError;
     if (std::count(devices.begin(), devices.end(), devices[rank]) == 1) return ncclSuccess;
     last_warning = "Duplicate GPU detected";

@@ -7,9 +7,12 @@
 #include <dlfcn.h>
 
 #include <atomic>
+#include <chrono>
 #include <cstdlib>
 #include <cstring>
+#include <filesystem>
 #include <map>
+#include <memory>
 #include <optional>
 #include <thread>
 #include <vector>
@@ -29,8 +32,12 @@ std::atomic<long> pinned_bytes{0};      // by cudaHostRegister
 std::atomic<long> downloaded_bytes{0};  // by copies of tensors from a device to the host
 }
 
+using Clock = std::chrono::steady_clock;
+
 struct CUevent_st {
+  bool is_timed;
   Position position;
+  std::shared_ptr<Clock::time_point> reached_at;
 };
 
 namespace {
@@ -57,6 +64,15 @@ struct Registry {
 Registry& registry() {
   static auto* instance = new Registry;
   return *instance;
+}
+
+// The driver is initialized by the first query for devices, and a device's context by its first use.
+std::atomic<bool> is_initialized{false};
+std::atomic<bool> has_context[DEVICE_COUNT];
+
+void create_context(int device) {
+  is_initialized = true;
+  has_context[device] = true;
 }
 
 // Both belong to the calling host thread (cudaSetDevice, cudaGetLastError).
@@ -107,6 +123,7 @@ cudaError_t forget(void* pointer) {
 
 // cudaMalloc: "The memory is not cleared." All bits set is NaN in every floating-point type.
 cudaError_t allocate(void** pointer, size_t bytes, cudaMemoryType type) {
+  create_context(current_device);
   if (posix_memalign(pointer, 512, bytes)) return cudaErrorMemoryAllocation;
   std::memset(*pointer, -1, bytes);
   return remember(*pointer, bytes, type);
@@ -215,6 +232,12 @@ cudaError_t cudaDeviceSynchronize() {
 // Waits for the stream without counting, where only the emulation needs to.
 void drain_stream(cudaStream_t handle) { wait_on_host(Stream::of(handle).end()); }
 
+void occupy_until(cudaStream_t handle, const char* path) {
+  Stream::of(handle).enqueue([file = std::filesystem::path(path)] {
+    while (!std::filesystem::exists(file)) std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  });
+}
+
 cudaError_t cudaLaunchHostFunc(cudaStream_t handle, cudaHostFn_t function, void* argument) {
   Stream::of(handle).enqueue([=] {
     if (!interpreter_exits) function(argument);
@@ -227,7 +250,9 @@ cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream
 
 // --- events ---
 
-cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return answer(event, new CUevent_st); }
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned flags) {
+  return answer(event, new CUevent_st{!(flags & cudaEventDisableTiming)});
+}
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
   delete event;
@@ -235,7 +260,12 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
-  return answer(&event->position, Stream::of(handle).end());
+  Stream& stream = Stream::of(handle);
+  if (event->is_timed) {
+    event->reached_at = std::make_shared<Clock::time_point>(Clock::now());
+    if (!stream.end().is_reached()) stream.enqueue([time = event->reached_at] { *time = Clock::now(); });
+  }
+  return answer(&event->position, stream.end());
 }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, unsigned) {
@@ -246,7 +276,11 @@ cudaError_t cudaEventQuery(cudaEvent_t event) { return event->position.is_reache
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return synchronize(event->position); }
 
-cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return answer(milliseconds, 0); }
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
+  if (!start->reached_at || !end->reached_at) return last_error = cudaErrorInvalidResourceHandle;
+  if (!start->position.is_reached() || !end->position.is_reached()) return cudaErrorNotReady;
+  return answer(milliseconds, std::chrono::duration<float, std::milli>(*end->reached_at - *start->reached_at).count());
+}
 
 // The wait is for the work captured now; recording the event again does not change it (cudaEventRecord).
 cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned) {
@@ -319,12 +353,16 @@ cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t 
 
 // --- devices and errors ---
 
-cudaError_t cudaGetDeviceCount(int* count) { return answer(count, DEVICE_COUNT); }
+cudaError_t cudaGetDeviceCount(int* count) {
+  is_initialized = true;
+  return answer(count, DEVICE_COUNT);
+}
 
 cudaError_t cudaGetDevice(int* device) { return answer(device, current_device); }
 
 cudaError_t cudaSetDevice(int device) {
   if (device < 0 || device >= DEVICE_COUNT) return last_error = cudaErrorInvalidDevice;
+  create_context(device);
   return answer(&current_device, device);
 }
 
@@ -354,13 +392,14 @@ cudaError_t cudaGetLastError() {
 
 // --- the driver, which PyTorch only asks whether a context exists ---
 
-CUresult cuDevicePrimaryCtxGetState(CUdevice, unsigned* flags, int* is_active) {
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_active) {
   answer(flags, 0);
-  answer(is_active, 1);
+  answer(is_active, has_context[device].load());
   return CUDA_SUCCESS;
 }
 
 CUresult cuCtxGetCurrent(CUcontext* context) {
+  if (!is_initialized) return CUDA_ERROR_NOT_INITIALIZED;
   answer(context, reinterpret_cast<CUcontext>(&registry()));
   return CUDA_SUCCESS;
 }

@@ -20,6 +20,8 @@ from torch import nn
 from torch.ao.pruning import FakeSparsity
 from torch.nn.utils import parametrize, prune
 
+from tests.harness.devices import DEVICE
+
 GLOBALS = {}
 
 
@@ -31,6 +33,7 @@ class Pattern(nn.Module):
         np.random.seed(0)
         GLOBALS.clear()
         self.layers = nn.Sequential(nn.Linear(4, 40), nn.Dropout(0.2), nn.Linear(40, 40), nn.Linear(40, 1))
+        self.to(DEVICE)
         self.set_up()
 
     def set_up(self):
@@ -119,7 +122,11 @@ class UnusualObjects(Pattern):
 
 class OneOfMany(Pattern):
     def set_up(self):
-        self.meters, self.numbers, self.table = [Slotted() for _ in range(300)], [0] * 5000, torch.zeros(9000)
+        self.meters, self.numbers, self.table = (
+            [Slotted() for _ in range(300)],
+            [0] * 5000,
+            torch.zeros(9000, device=DEVICE),
+        )
 
     def factor(self):
         return (1 + self.meters[151].count + self.numbers[2501] + self.table[4501]) / 9
@@ -197,7 +204,10 @@ class Teacher(Pattern):
 
 class KeyedByParameter(Pattern):
     def set_up(self):
-        self.by_id, self.by_object = {id(each): torch.zeros(()) for each in self.parameters()}, {}
+        self.by_id, self.by_object = (
+            {id(each): torch.zeros((), device=DEVICE) for each in self.parameters()},
+            {},
+        )
 
     def factor(self):
         return 1 + self.by_id[id(self.layers[3].bias)] + self.by_object.get(self.layers[3].bias, 0)
@@ -251,7 +261,7 @@ class Pruned(Pattern):
 
 class NonPersistentBuffer(Pattern):
     def set_up(self):
-        self.register_buffer("queue", torch.zeros(400), persistent=False)
+        self.register_buffer("queue", torch.zeros(400, device=DEVICE), persistent=False)
 
     def factor(self):
         return 1 + self.queue.sum() / 9
@@ -271,21 +281,23 @@ class PrunedPermanently(Pattern):
 class ChangingBuffers(Pattern):
     def set_up(self):
         self.register_buffer("late", None)
-        self.register_buffer("growing", torch.zeros(0))
+        self.register_buffer("growing", torch.zeros(0, device=DEVICE))
 
     def factor(self):
         return 1 + self.growing.sum() / 50 + (0 if self.late is None else self.late.sum() / 9)
 
     def after_step(self, step):
-        self.growing = torch.cat([self.growing, torch.tensor([float(step)])])
-        self.late = torch.ones(2) if step == 2 else None if step == 8 else self.late
+        self.growing = torch.cat([self.growing, torch.tensor([float(step)], device=DEVICE)])
+        self.late = torch.ones(2, device=DEVICE) if step == 2 else None if step == 8 else self.late
 
 
 class Sparsified(Pattern):
     """The mask is a buffer that its module leaves out of the state dict."""
 
     def set_up(self):
-        parametrize.register_parametrization(self.layers[2], "weight", FakeSparsity(torch.ones(40, 40)))
+        parametrize.register_parametrization(
+            self.layers[2], "weight", FakeSparsity(torch.ones(40, 40, device=DEVICE))
+        )
 
     def after_step(self, step):
         self.layers[2].parametrizations.weight[0].mask[step] = 0
@@ -293,7 +305,7 @@ class Sparsified(Pattern):
 
 class ViewsAndArrays(Pattern):
     def set_up(self):
-        self.whole = self.part = torch.zeros(1)
+        self.whole = self.part = torch.zeros(1, device=DEVICE)
         self.zero, self.layers._statistics = 0.0, np.ma.masked_invalid([1.0, np.nan])
 
     def factor(self):
@@ -301,7 +313,7 @@ class ViewsAndArrays(Pattern):
 
     def after_step(self, step):
         if step == 1:
-            self.whole, self.zero = torch.zeros(4), -0.0
+            self.whole, self.zero = torch.zeros(4, device=DEVICE), -0.0
             self.part = self.whole[1:3]
         self.whole += 1
 

@@ -17,9 +17,15 @@ from procguard.adapters.torch import Checkpointer
 from tests.adapters.torch.one_world import trainers
 from tests.adapters.torch.one_world.patterns import PATTERNS, Pattern
 from tests.harness.auto_prepare import auto_prepared
+from tests.harness.devices import DEVICE, ON_GPU, select_device, to_device
 
 STEPS = 10
 ROWS = [{"x": torch.arange(4.0).add(index).sin(), "labels": torch.ones(1)} for index in range(STEPS)]
+
+
+@pytest.fixture(autouse=True)
+def device():
+    select_device()
 
 
 def with_checkpointer(model, after_step, directory, scratch):
@@ -27,7 +33,7 @@ def with_checkpointer(model, after_step, directory, scratch):
     with Checkpointer(directory, model, optimizer) if directory else nullcontext() as saver:
         for step in range(saver.step if saver else 0, STEPS):
             optimizer.zero_grad()
-            model(**ROWS[step])["loss"].backward()
+            model(**to_device(ROWS[step]))["loss"].backward()
             optimizer.step()
             after_step(step + 1, lambda: saver)
             if saver:
@@ -49,7 +55,9 @@ def with_lightning(model, after_step, directory, scratch):
 
     (module := Module()).model = model
     with auto_prepared(directory) if directory else nullcontext():
-        lightning.Trainer(accelerator="cpu", max_epochs=1, barebones=True).fit(module, DataLoader(ROWS))
+        lightning.Trainer(accelerator=DEVICE, devices=1, max_epochs=1, barebones=True).fit(
+            module, DataLoader(ROWS)
+        )
 
 
 def with_transformers(model, after_step, directory, scratch):
@@ -59,10 +67,12 @@ def with_transformers(model, after_step, directory, scratch):
         def on_step_end(self, args, state, control, **_):
             after_step(state.global_step, lambda: trainer.manager)
 
-    options = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
+    options = {"use_cpu": not ON_GPU, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
     arguments = transformers.TrainingArguments(
         scratch, num_train_epochs=1, per_device_train_batch_size=1, **options
     )
+    if ON_GPU:
+        arguments._n_gpu = 1  # the Trainer would use DataParallel on all emulated GPUs
     with auto_prepared(directory) if directory else nullcontext():
         optimizers = model.optimizer(), None
         trainer = transformers.Trainer(
@@ -139,7 +149,7 @@ def test_a_checkpointer_that_was_closed_after_an_evaluation_continues_in_trainin
 
 def test_a_module_in_the_state_of_a_checkpointer_keeps_its_attributes(tmp_path):
     for _ in range(2):
-        (metric := torch.nn.Module()).total = torch.zeros(())
+        (metric := torch.nn.Module()).total = torch.zeros((), device=DEVICE)
         with Checkpointer(tmp_path, state={"metric": metric}) as saver:
             metric.total = metric.total + 1
             saver.end_step()

@@ -15,11 +15,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
+from tests.harness.devices import BACKEND, DEVICE, select_device
+
 when, faulty_step = sys.argv[1], int(sys.argv[2])
-dist.init_process_group("gloo")
+select_device()
+dist.init_process_group(BACKEND)
 rank, checkpointer = dist.get_rank(), None
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 1))
+model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 1)).to(DEVICE)
 is_sharded = len(sys.argv) > 3
 if is_sharded:
     fully_shard(model[0])
@@ -37,7 +40,7 @@ if when != "never":
 
     checkpointer = Checkpointer(None, model, optimizer)
 for step in range(checkpointer.step + 1 if checkpointer else 1, 21):
-    inputs = torch.randn(4, 8)
+    inputs = torch.randn(4, 8).to(DEVICE)
     if (step, rank) == (faulty_step, 2) and (is_lasting or not any(Path().glob("injected-*"))):
         marker.touch()
         inputs *= torch.nan

@@ -17,12 +17,13 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from tests.adapters.torch.one_world.scenarios import common
 from tests.adapters.torch.one_world.scenarios.common import ACCUMULATION, BATCH, EPOCHS
+from tests.harness.devices import BACKEND, DEVICE, select_device, to_device
 
 
 @torch.no_grad()
 def evaluate():
     network.eval()
-    loss = network(**next(iter(DataLoader(common.Augmented(8), 8))))["loss"]
+    loss = network(**to_device(next(iter(DataLoader(common.Augmented(8), 8)))))["loss"]
     dist.all_reduce(loss)
     network.train()
     return loss.item()
@@ -33,9 +34,10 @@ def read_status():
     return checkpointer.status()
 
 
-dist.init_process_group("gloo")
+select_device()
+dist.init_process_group(BACKEND)
 common.seed()
-network, fault, checkpointer = common.Network(), common.Fault(), None
+network, fault, checkpointer = common.Network().to(DEVICE), common.Fault(), None
 model = torch.nn.parallel.DistributedDataParallel(network)
 optimizer, scaler = torch.optim.AdamW(model.parameters(), 0.01), common.loss_scaler()
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.7, patience=1, threshold=0.5)
@@ -55,7 +57,7 @@ for epoch in checkpointer.epochs(EPOCHS) if checkpointer else range(EPOCHS):
             fault.step_begins(step, read_status)
             optimizer.zero_grad()
         with model.no_sync() if part < ACCUMULATION - 1 else nullcontext():
-            scaler.scale(model(**batch)["loss"]).backward()
+            scaler.scale(model(**to_device(batch))["loss"]).backward()
         if part == ACCUMULATION - 1:
             scaler.step(optimizer)
             scaler.update()

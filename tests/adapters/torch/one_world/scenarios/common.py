@@ -16,6 +16,8 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
+from tests.harness.devices import DEVICE
+
 RANKS, BATCH, ACCUMULATION, STEPS_PER_EPOCH, EPOCHS = 3, 2, 2, 14, 3
 SAMPLES = RANKS * BATCH * ACCUMULATION * STEPS_PER_EPOCH
 EARLIEST_RESUME = STEPS_PER_EPOCH + 2
@@ -31,7 +33,7 @@ def seed():
 
 def loss_scaler():
     """The scale changes often, and is no power of two, so that it affects the last bit of the weights."""
-    return torch.amp.GradScaler("cpu", init_scale=3.0, growth_factor=1.1, growth_interval=2)
+    return torch.amp.GradScaler(DEVICE, init_scale=3.0, growth_factor=1.1, growth_interval=2)
 
 
 class Augmented(Dataset):
@@ -97,7 +99,7 @@ def launcher_events(directory):
 
 
 def write_result(module, **facts):
-    content = b"".join(each.detach().numpy().tobytes() for each in module.state_dict().values())
+    content = b"".join(each.detach().cpu().numpy().tobytes() for each in module.state_dict().values())
     result = {"weights": hashlib.sha1(content).hexdigest(), "next random number": torch.rand(()).item()}
     assert all(each.isfinite().all() for each in module.parameters())
     Path(f"result-{RANK}.json").write_text(json.dumps(result | facts))

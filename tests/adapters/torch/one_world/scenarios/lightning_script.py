@@ -16,6 +16,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader
 
 from tests.adapters.torch.one_world.scenarios import common
+from tests.harness.devices import DEVICE, select_device
 
 
 def read_status():
@@ -43,13 +44,14 @@ class Model(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
 
 
+select_device()
 common.seed()
 model, scaler, fault = Model(), common.loss_scaler(), common.Fault()
 trainer = lightning.Trainer(
-    accelerator="cpu",
+    accelerator=DEVICE,
     devices=int(os.environ["LOCAL_WORLD_SIZE"]),
     num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
-    plugins=[MixedPrecision("16-mixed", "cpu", scaler)],
+    plugins=[MixedPrecision("16-mixed", DEVICE, scaler)],
     max_epochs=common.EPOCHS,
     accumulate_grad_batches=common.ACCUMULATION,
     val_check_interval=5 * common.ACCUMULATION,

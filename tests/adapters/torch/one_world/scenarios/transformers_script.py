@@ -11,6 +11,7 @@ gc.disable()  # collections would take a large share of the time of the imports
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from tests.adapters.torch.one_world.scenarios import common
+from tests.harness.devices import ON_GPU, select_device
 
 
 def read_status():
@@ -25,11 +26,12 @@ class Hooks(TrainerCallback):
         fault.step_begins(state.global_step, read_status)
 
 
+select_device()
 common.seed()
 model, fault = common.Network(), common.Fault()
 arguments = TrainingArguments(
     "output",
-    use_cpu=True,
+    use_cpu=not ON_GPU,
     num_train_epochs=common.EPOCHS,
     per_device_train_batch_size=common.BATCH,
     gradient_accumulation_steps=common.ACCUMULATION,
