@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -15,6 +16,7 @@ from procguard.selftest.records import (
     AUTO,
     JOURNAL_FILE,
     MACHINE_FILE,
+    MISMATCH_FILE,
     PLAIN,
     PLAN_FILE,
     REPLICAS,
@@ -28,7 +30,7 @@ from procguard.system.helper_process import describe_exit
 
 TRAINER = "procguard.selftest.trainer"
 PROGRESS_TIMEOUT_S = 10
-"""By default, a frozen worker can take 30 seconds of the time limit."""
+"""Ends a hang on the releases of PyTorch that give too little evidence of a deadlock."""
 POLL_S = 0.1
 WAIT_SHARE = 0.5
 """The share of the whole time that one wait may take, so that a hung job leaves time for the other jobs."""
@@ -77,7 +79,9 @@ class Job:
         elif plan.mode == AUTO:
             options.append("--auto-prepare")
         elif plan.timed_from is None:
-            options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")
+            options += ["--warm-restart", "--log-dir=logs"]
+            if not plan.machine.shows_deadlocks:
+                options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")
         with self._running([*launcher, *options, "--module", TRAINER], environment):
             yield
 
@@ -106,6 +110,14 @@ class Job:
 
     def wait_for_exit(self, code: int) -> None:
         self.wait(lambda: self.launcher.returncode == code)
+
+    def request_mismatch(self) -> None:
+        (self._directory / MISMATCH_FILE).touch()
+
+    def events(self) -> list[dict[str, Any]]:
+        """Return the launcher's event log, which only one world writes."""
+        logs = (path.read_bytes() for path in self._directory.glob("logs/*/events.jsonl"))
+        return [msgspec.json.decode(line) for log in logs for line in log.split(b"\n")[:-1]]
 
     def log(self) -> str:
         return self._log.read_text(errors="replace")[-LOG_CHARS_KEPT:]

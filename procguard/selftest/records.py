@@ -11,6 +11,8 @@ AUTO = "auto-prepare"
 PLAN_FILE = "plan.json"
 JOURNAL_FILE = "journal.jsonl"
 MACHINE_FILE = "machine.json"
+MISMATCH_FILE = "mismatch"
+"""The last worker removes this file, and calls a collective that the others do not call."""
 
 
 class Machine(Struct):
@@ -18,6 +20,8 @@ class Machine(Struct):
     gpus: list[str]
     framework: str | None = None
     """The package with which ``--auto-prepare`` is tested."""
+    shows_deadlocks: bool = True
+    """Whether PyTorch's flight recorder covers Gloo, over which the ranks end each step."""
 
     @property
     def workers(self) -> int:
@@ -50,6 +54,9 @@ class Commit(Struct):
     has_all_workers: bool
     fingerprint: list[float]
     phase: str = ""
-    """At the end of a measurement, "eager" or "compiled". The remaining fields are its results."""
+    """At the end of a measurement, "eager" or "compiled". The next two fields are its results."""
     step_s: float = 0.0
     peak_bytes: int = 0
+    average: list[float] = []
+    """A moving average of the fingerprints, which one world declares as a tensor in its state."""
+    is_average_on_device: bool = True

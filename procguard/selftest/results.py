@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from procguard.selftest.records import REPLICAS, Commit
 
@@ -14,8 +14,15 @@ KILL = "kill"
 FREEZE = "freeze"
 KILL_ALL = "kill all"
 PREEMPTION = "preemption"
+DECLARED_STATE = "declared state"
+WARM_RESTART = "warm restart"
+MISMATCH = "mismatch"
 TOLERANCE = 1e-3
 """Relative to how far training has moved the weights. Replicas sum gradients in another order than DDP."""
+MISMATCH_FUNCTION = "_mismatch_on_request"
+
+Events = Sequence[dict[str, Any]]
+"""Entries of the launcher's event log."""
 
 
 class Row(NamedTuple):
@@ -34,10 +41,29 @@ class Fault:
     end: int | None = None
     idle_s: float = 0.0
     """How long a preempted job waited for the self-test to run it again."""
+    problem: str = ""
+    """What the launcher did wrong, although the job recovered."""
 
 
 def matches(commit: Commit, expected: Commit) -> bool:
-    return math.dist(commit.fingerprint, expected.fingerprint) < TOLERANCE * math.hypot(*expected.fingerprint)
+    return _is_close(commit.fingerprint, expected.fingerprint)
+
+
+def _is_close(values: Sequence[float], expected: Sequence[float]) -> bool:
+    return math.dist(values, expected) < TOLERANCE * math.hypot(*expected)
+
+
+def judge_declared_state(mode: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
+    """Compare the tensor in ``Checkpointer(state=...)``. ``commits`` must include a recovery."""
+    averages = {commit.step: commit.average for commit in reference}
+    for commit in commits:
+        if not commit.is_average_on_device:
+            return Row(mode, DECLARED_STATE, "failed", f"a tensor is on another device at step {commit.step}")
+        if commit.step not in averages:
+            return Row(mode, DECLARED_STATE, "failed", f"plain PyTorch did not reach step {commit.step}")
+        if not _is_close(commit.average, averages[commit.step]):
+            return Row(mode, DECLARED_STATE, "failed", f"a tensor differs at step {commit.step}")
+    return Row(mode, DECLARED_STATE, "ok", "a moving average matches, and is on its device")
 
 
 def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
@@ -52,12 +78,33 @@ def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: S
             repeated.add(commit.step)
         seen.add((commit.worker, commit.step))
     detail = f"pause {pause_s:.1f} s, steps repeated: {len(repeated)}"
+    if fault.problem:
+        return Row(mode, fault.name, "failed", f"{detail}, {fault.problem}")
     # A job that loses its state still reaches the right weights, by training again.
     if any(commit.step == 1 for commit in after):
         return Row(mode, fault.name, "failed", f"{detail}, training started over")
     if repeated and (fault.name == PREEMPTION or (mode == REPLICAS and fault.name != KILL_ALL)):
         return Row(mode, fault.name, "failed", f"{detail}, expected none")
     return _judge_weights(mode, fault.name, detail, after, reference)
+
+
+def is_standby_ready(events: Events) -> bool:
+    names = [event["name"] for event in events if event["name"].startswith("standby")]
+    return names[-1:] == ["standby ready"]
+
+
+def warm_restart_problem(events: Events) -> str:
+    """Return why the restart in these events does not count as warm, or an empty string."""
+    for event in events:
+        if event["name"] == "cold start":
+            return f"the workers started cold, because {event['metadata']['reason']}"
+    return "" if any(event["name"] == "warm start" for event in events) else "the workers started cold"
+
+
+def mismatch_problem(events: Events) -> str:
+    """Return an empty string if a diagnosis names the function that called the extra collective."""
+    summaries = (event["metadata"]["summary"] for event in events if event["name"] == "diagnosis")
+    return "" if any(MISMATCH_FUNCTION in summary for summary in summaries) else "the call was not named"
 
 
 def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:

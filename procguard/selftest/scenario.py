@@ -17,10 +17,28 @@ from msgspec.structs import replace
 from procguard.exit_codes import STOPPED
 from procguard.selftest.job import Job, JobFailed, OutOfTime
 from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Plan
-from procguard.selftest.results import FREEZE, KILL, KILL_ALL, PREEMPTION, Fault, Row, judge_cost, judge_fault
+from procguard.selftest.results import (
+    DECLARED_STATE,
+    FREEZE,
+    KILL,
+    KILL_ALL,
+    MISMATCH,
+    PREEMPTION,
+    WARM_RESTART,
+    Fault,
+    Row,
+    is_standby_ready,
+    judge_cost,
+    judge_declared_state,
+    judge_fault,
+    mismatch_problem,
+    warm_restart_problem,
+)
 
 STEPS_BETWEEN_FAULTS = 5
+STANDBY_WAIT_S = 30
 CHECKS = ("eager", "compiled", KILL, FREEZE, KILL_ALL, PREEMPTION)
+WORLD_CHECKS = (*CHECKS, DECLARED_STATE, WARM_RESTART, MISMATCH)
 AUTO_CHECKS = (KILL, PREEMPTION)
 """One world covers the other faults, and a framework's step time is not comparable with a plain loop's."""
 NO_FRAMEWORK = "no supported framework; run pip install '.[transformers]' in ProcGuard's clone"
@@ -61,7 +79,7 @@ class _Trial:
         self._job = job
         self._workers = workers
         self._show = show
-        self._checks = AUTO_CHECKS if mode == AUTO else CHECKS
+        self._checks = {AUTO: AUTO_CHECKS, WORLD: WORLD_CHECKS}.get(mode, CHECKS)
         self._faults: list[Fault] = []
         self._error: Row | None = None
         self._check = ""
@@ -72,20 +90,40 @@ class _Trial:
         self._begin("start")
         with self._training(plan):
             self._await_all_workers(STEPS_BETWEEN_FAULTS)
-            for name, inject in ((KILL, self._kill), (FREEZE, self._freeze), (KILL_ALL, self._kill_all)):
-                if name not in self._checks:
-                    continue
-                self._begin(name)
-                self._faults.append(fault := Fault(name, len(job.commits)))
-                inject()
-                self._await_all_workers(job.last_step() + STEPS_BETWEEN_FAULTS)
-                self._await_all_workers(job.last_step() + 2)  # a wrong optimizer state affects later steps
-                fault.end = len(job.commits)
+            injections = {
+                KILL: self._kill,
+                FREEZE: self._freeze,
+                KILL_ALL: self._kill_all,
+                MISMATCH: job.request_mismatch,
+                WARM_RESTART: self._kill,  # last, so that the standby has had time for its imports
+            }
+            for name, inject in injections.items():
+                if name in self._checks:
+                    self._recover_from(name, inject, plan)
             self._begin(PREEMPTION)
             self._faults.append(Fault(PREEMPTION, len(job.commits)))
             job.launcher.terminate()
             job.wait_for_exit(STOPPED)
             self._stopped_at = time.monotonic()
+
+    def _recover_from(self, name: str, inject: Callable[[], None], plan: Plan) -> None:
+        job = self._job
+        self._begin(name)
+        if name == WARM_RESTART:
+            deadline = time.monotonic() + STANDBY_WAIT_S
+            job.wait(lambda: is_standby_ready(job.events()) or time.monotonic() > deadline)
+        fault = Fault(name, len(job.commits))
+        self._faults.append(fault)
+        earlier_events = len(job.events())
+        inject()
+        self._await_all_workers(job.last_step() + STEPS_BETWEEN_FAULTS)
+        self._await_all_workers(job.last_step() + 2)  # a wrong optimizer state affects later steps
+        fault.end = len(job.commits)
+        events = job.events()[earlier_events:]
+        if name == WARM_RESTART:
+            fault.problem = warm_restart_problem(events)
+        elif name == MISMATCH and plan.machine.shows_deadlocks:
+            fault.problem = mismatch_problem(events)
 
     def resume_and_measure(self, plan: Plan) -> None:
         if self._error:
@@ -112,6 +150,9 @@ class _Trial:
         if mode != AUTO:
             rows += [judge_cost(mode, phase, commits, reference) for phase in ("eager", "compiled")]
         rows += [judge_fault(mode, fault, commits, reference) for fault in self._faults if fault.end]
+        recovered = max((fault.end or 0 for fault in self._faults), default=0)
+        if mode == WORLD and recovered:
+            rows.append(judge_declared_state(mode, commits[:recovered], reference))
         rows += [self._error] if self._error else []
         return list({row.check: row for row in rows}.values())  # the last row of each check
 

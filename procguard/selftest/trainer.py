@@ -24,6 +24,7 @@ from procguard.selftest.records import (
     AUTO,
     JOURNAL_FILE,
     MACHINE_FILE,
+    MISMATCH_FILE,
     PLAN_FILE,
     REPLICAS,
     WORLD,
@@ -36,6 +37,7 @@ from procguard.system.decoding import resolved
 
 WARMUP_STEPS = 5
 PHASE_STEPS = 45
+AVERAGE_WEIGHT = 0.1
 PAUSE_S = 0.25
 """Limits how many steps a survivor takes during a restart, because the reference must repeat them."""
 
@@ -50,6 +52,7 @@ class Phases:
         self._compiled: Any = None
         self._timed_from = sys.maxsize // 2 if plan.timed_from is None else plan.timed_from
         self._began_at = 0.0
+        self.state = {"average": torch.zeros(len(workload.fingerprint()), device=workload.device)}
         self.steps = self._timed_from + PHASE_STEPS * (1 if plan.compile_backend == "none" else 2)
 
     def loss(self, step: int, tokens: torch.Tensor) -> Any:
@@ -69,6 +72,10 @@ class Phases:
             commit.step_s = (ended_at - self._began_at) / (PHASE_STEPS - WARMUP_STEPS)
             commit.phase = "eager" if self._compiled is None else "compiled"
         commit.fingerprint = self._workload.fingerprint()
+        average = self.state["average"]
+        self.state["average"] = average.lerp(average.new_tensor(commit.fingerprint), AVERAGE_WEIGHT)
+        commit.average = self.state["average"].tolist()
+        commit.is_average_on_device = average.device == self._workload.device
         with open(JOURNAL_FILE, "ab") as journal:
             journal.write(msgspec.json.encode(commit) + b"\n")
         if self._plan.timed_from is None:
@@ -89,18 +96,32 @@ def _train_world(plan: Plan, workload: Workload) -> None:
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
     phases = Phases(plan, workload, model)
     optimizer = workload.optimizer
-    checkpointer = Checkpointer(model=model, optimizer=optimizer) if plan.mode == WORLD else None
+    checkpointer = (
+        Checkpointer(model=model, optimizer=optimizer, state=phases.state) if plan.mode == WORLD else None
+    )
     for step in range(checkpointer.step if checkpointer else 0, phases.steps):
         optimizer.zero_grad()
         phases.loss(step, workload.batch(step, dist.get_rank())).backward()
         optimizer.step()
         phases.committed(step + 1)
+        if plan.timed_from is None:
+            _mismatch_on_request(workload.device)
         if checkpointer:
             checkpointer.end_step()
     if checkpointer:
         checkpointer.close()
     dist.barrier()
     dist.destroy_process_group()
+
+
+def _mismatch_on_request(device: torch.device) -> None:
+    """Reduce and read a metric on the last worker only, while the others end their step."""
+    request = Path(MISMATCH_FILE)
+    if dist.get_rank() == dist.get_world_size() - 1 and request.exists():
+        request.unlink()
+        metric = torch.ones(1, device=device)
+        dist.all_reduce(metric)
+        metric.item()
 
 
 def _train_replica(plan: Plan, workload: Workload) -> None:
@@ -146,7 +167,8 @@ def _describe() -> Machine:
     }
     if framework := find_framework():
         versions[framework] = version(framework)
-    return Machine(versions, [torch.cuda.get_device_name(index) for index in range(count)], framework)
+    gpus = [torch.cuda.get_device_name(index) for index in range(count)]
+    return Machine(versions, gpus, framework, shows_deadlocks=torch.__version__ >= "2.8")
 
 
 def main() -> None:

@@ -11,7 +11,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from procguard.demo.processes import tagged_processes
-from procguard.selftest import job, storage
+from procguard.selftest import job, results, storage
 from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Machine, Plan
 from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
 from procguard.selftest.scenario import run_scenario
@@ -40,6 +40,31 @@ def test_a_recovery_must_keep_the_progress_and_the_weights(mode, fault, first_st
     journal = commits([1, 2, 3]) + commits(range(first_step, first_step + 3), 10, factor)
     row = judge_fault(mode, Fault(fault, 3, 6, idle_s=3), journal, commits(range(1, 7)))
     assert row == (mode, fault, status, f"pause 5.0 s, steps repeated: {detail}")
+
+
+@pytest.mark.parametrize(
+    ("fields", "status"),
+    [
+        ({"average": [1.0]}, "ok"),
+        ({"average": [0.9]}, "failed"),
+        ({"average": [1.0], "is_average_on_device": False}, "failed"),
+    ],
+)
+def test_declared_state_must_keep_its_value_and_its_device(fields, status):
+    row = results.judge_declared_state(WORLD, commits([3], **fields), commits([3], average=[1.0]))
+    assert row.status == status
+
+
+def test_a_warm_restart_fails_its_check_if_it_is_retried_cold():
+    events = [{"name": "warm start"}, {"name": "cold start", "metadata": {"reason": "it failed"}}]
+    assert not results.warm_restart_problem(events[:1])
+    fault = Fault(results.WARM_RESTART, 1, 2, problem=results.warm_restart_problem(events))
+    row = judge_fault(WORLD, fault, commits([1, 2]), commits([1, 2]))
+    assert row.status == "failed" and row.detail.endswith("started cold, because it failed")
+
+
+def test_a_mismatch_fails_its_check_if_the_diagnosis_names_another_call():
+    assert results.mismatch_problem([{"name": "diagnosis", "metadata": {"summary": "rank 0 is in main"}}])
 
 
 def test_costs_are_relative_to_plain_pytorch():
@@ -96,7 +121,7 @@ def test_all_checks_pass(tmp_path):
     pytest.importorskip("transformers")
     code, report = selftest(tmp_path, f"--checkpoint-dir={tmp_path}")
     assert (code, report["versions"]["torch"]) == (0, torch.__version__)
-    assert [each["status"] for each in report["checks"]] == ["ok"] * 17
+    assert [each["status"] for each in report["checks"]] == ["ok"] * 20
 
 
 @pytest.mark.release
