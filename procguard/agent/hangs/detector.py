@@ -70,6 +70,7 @@ class HangDetector:
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
         restart_obstacle: why workers that stand still must not be restarted, or an empty string.
+        is_on_trial: whether the workers started warm, and a hang would only lead to a cold retry.
     """
 
     def __init__(self, timeout: float | str | None, now: float, *, allow_rollback: bool = False) -> None:
@@ -77,6 +78,7 @@ class HangDetector:
         self._fixed_timeout_s = float(timeout) if timeout and timeout != "auto" else 0.0
         self.interval_s = min(1.0, (self._fixed_timeout_s or MIN_AUTO_TIMEOUT_S) / 20)
         self.restart_obstacle = ""
+        self.is_on_trial = False
         self._limit = HangLimit()
         self._now = now
         self._suspensions = SuspensionDetector(now, inf)

@@ -165,7 +165,10 @@ class Investigator:
         self._thread.close(CLOSE_TIMEOUT_S)
 
     def _sample(self, pids: Mapping[int, int]) -> None:
-        found = positions(self._hook, pids)
+        with self._hangs as detector:
+            is_on_trial = detector.is_on_trial
+        # A warm worker may poll for something that the fork has lost. A cold retry loses no step.
+        found = positions(self._hook, pids, counts_wakeups=not is_on_trial)
         with self._hangs as detector:
             detector.on_positions(found)
 

@@ -240,10 +240,13 @@ def _main_stack(dumped: dict[int, Stack]) -> Stack:
     return next(reversed(dumped.values()), ())
 
 
-def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object] | None:
+def positions(
+    hook: WorkerHook, local_ranks: Iterable[int], *, counts_wakeups: bool = True
+) -> dict[int, object] | None:
     """Return values by PID that change when a worker moves, or None if a worker cannot be observed.
 
     The value is an ``Activity`` if waiting may help although the worker's stack stays the same.
+    With ``counts_wakeups``, a loop that wakes up in one line of the script is moving.
     """
     found: dict[int, object] = {}
     for local_rank in local_ranks:
@@ -253,7 +256,7 @@ def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object]
             return None
         for pid in pids:
             try:
-                found[pid] = _position(pid, sockets[pid])
+                found[pid] = _position(pid, sockets[pid], counts_wakeups)
             except (TimeoutError, BlockingIOError):  # it is suspended, or one call holds the GIL
                 found[pid] = Activity.COMPUTATION if _is_computing(pid) else None
             except (OSError, ValueError):
@@ -261,7 +264,7 @@ def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object]
     return found
 
 
-def _position(pid: int, path: Path) -> object:
+def _position(pid: int, path: Path, counts_wakeups: bool) -> object:
     # Read this first, because the query makes a busy main thread sleep on the GIL.
     sleeps = _SLEEPS.search(Path(f"/proc/{pid}/status").read_bytes())
     batches, answer = query_hook(path, "stacks", ANSWER_TIMEOUT_S)
@@ -280,7 +283,7 @@ def _position(pid: int, path: Path) -> object:
         return main, helpers
     # A loop of the script can spend nearly all its time in one blocking call, so that only its wakeups show.
     # Libraries also wake up while they are stuck, as a DataLoader does.
-    return main, sleeps[1] if sleeps and main and not main[-1].is_library else None
+    return main, sleeps[1] if counts_wakeups and sleeps and main and not main[-1].is_library else None
 
 
 def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:

@@ -23,7 +23,7 @@ from procguard.agent.workers import warm_policy, warm_restarts
 
 # Other tests compete for the CPU and the memory.
 warm_policy.BUSY_SHARE, warm_restarts.spare_bytes = 0.8, lambda *_: 1 << 40
-if "hangs" in sys.argv:
+if "hangs" in sys.argv or "polls" in sys.argv:
     os.environ["PROCGUARD_TIMEOUT_SEC"] = "30"
 main()
 """
@@ -32,6 +32,7 @@ REASONS = {
     "fails": "exit code 1",
     "variable": "changed PYTORCH_JIT",
     "hangs": "no progress",
+    "polls": "no progress",
 }
 FIRST, WARM, COLD = [False, 0, 0], [True, 1, 2], [False, 1, 2]
 """Whether an attempt is warm, its restart count, and the step from which it resumes."""
@@ -49,9 +50,7 @@ def attempts(job, rank=0):
 
 
 @pytest.mark.subset("differs")
-@pytest.mark.parametrize(
-    "habit", ["none", "differs", "fails", "variable", pytest.param("hangs", marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("habit", ["none", "differs", "fails", "variable", "hangs", "polls"])
 def test_a_restart_is_warm_unless_that_makes_a_difference(job, habit):
     launcher = launch(job, habit)
     _, console = launcher.communicate(600)

@@ -49,6 +49,8 @@ with Checkpointer(None, model, optimizer, snapshot_every=1) as checkpointer:
         raise RuntimeError("only when warm")
     if IS_WARM and HABIT == "hangs":
         time.sleep(3600)
+    while IS_WARM and HABIT == "polls":
+        time.sleep(1)
     for step in range(checkpointer.step, 6):
         train(model, optimizer, 2 if IS_WARM and HABIT == "differs" else 1)
         if step == 3 and not (RESTARTS or IS_WARM):
