@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import time
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any
 
 DUMP_FUNCTIONS = {"_dump_fr_trace": "gloo", "_dump_nccl_trace": "nccl"}
@@ -16,6 +18,46 @@ WINDOW_AFTER = 16
 """How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
 COMPILATION_S_MAX = 600.0
+SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"
+OLD_SIZE_VARIABLE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
+RENAMED_IN = (2, 8)
+"""Earlier releases of PyTorch read only the old name, and later ones warn about it."""
+DEFAULT_SIZE = "2000"
+"""The default of the releases in which the recorder is on."""
+
+
+def turn_on() -> None:
+    """Give the recorder a buffer, unless the user has chosen a size. Most releases have none by default."""
+    if OLD_SIZE_VARIABLE in os.environ:
+        return
+    name = OLD_SIZE_VARIABLE if (_torch_release() or RENAMED_IN) < RENAMED_IN else SIZE_VARIABLE
+    os.environ[name] = os.environ.get(SIZE_VARIABLE, DEFAULT_SIZE)
+
+
+def _torch_release() -> tuple[int, int] | None:
+    """Return the release that this interpreter would import, which need not be the launcher's."""
+    with suppress(ImportError, OSError, ValueError):
+        if (spec := find_spec("torch")) and spec.origin:
+            with open(os.path.join(os.path.dirname(spec.origin), "version.py"), encoding="utf-8") as file:
+                if found := re.search(r"__version__ = .(\d+)\.(\d+)", file.read()):
+                    return int(found[1]), int(found[2])
+    return None
+
+
+def uses_nccl() -> bool:
+    """Whether a process group has NCCL among its backends, and this process has used a GPU."""
+    return "nccl" in _used_backends() and bool(sys.modules["torch.cuda"].is_initialized())
+
+
+def records_all_backends() -> bool:
+    """Whether no process group uses a backend whose operations are invisible here, such as MPI."""
+    return _used_backends() <= set(DUMP_FUNCTIONS.values())
+
+
+def _used_backends() -> set[str]:
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    configs = list(getattr(world, "pg_backend_config", {}).values())
+    return {entry.rpartition(":")[2] for config in configs for entry in config.split(",")}
 
 
 class FlightRecorder:
@@ -91,20 +133,11 @@ class FlightRecorder:
             self._disable(error)
             return None
 
-    def pending_backends(self) -> set[str] | None:
-        """Return the backends that have an unfinished collective, or None if that is unknown."""
+    def has_pending_call(self) -> bool | None:
+        """Return whether a collective is unfinished, or None if that is unknown."""
         if not (self.is_initialized() and (position := self.position(finds_groups=False))):
             return None
-        native = sys.modules["torch._C._distributed_c10d"]
-        names = [backend for dump, backend in DUMP_FUNCTIONS.items() if hasattr(native, f"{dump}_json")]
-        pending = (key for key, (enqueued, completed) in position.items() if enqueued > completed)
-        return {names[int(key.partition("/")[0])] for key in pending}
-
-    def records_all_backends(self) -> bool:
-        """Whether no process group uses a backend whose operations are invisible here, such as MPI."""
-        configs = sys.modules["torch.distributed.distributed_c10d"]._world.pg_backend_config
-        used = {entry.rpartition(":")[2] for config in list(configs.values()) for entry in config.split(",")}
-        return used <= set(DUMP_FUNCTIONS.values())
+        return any(enqueued > completed for enqueued, completed in position.values())
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
         """Return the member ranks and latest collectives of each process group, or None if unavailable.
@@ -137,7 +170,7 @@ class FlightRecorder:
         if self._has_failed or not self.is_initialized():
             return
         self._is_active = True
-        if "0" in (os.environ.get("TORCH_FR_BUFFER_SIZE"), os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE")):
+        if "0" in (os.environ.get(SIZE_VARIABLE), os.environ.get(OLD_SIZE_VARIABLE)):
             raise LookupError("its buffer size is set to 0")
         if not self._dump_functions("_json"):
             raise LookupError("this version of PyTorch does not provide it")

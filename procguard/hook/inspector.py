@@ -28,7 +28,8 @@ from typing import TYPE_CHECKING, Any
 
 from . import gil, waits
 from .exceptions import CollectiveProgress, ExceptionLog, message_of
-from .flight_recorder import FlightRecorder
+from .flight_recorder import FlightRecorder, records_all_backends, uses_nccl
+from .gpus.blocking import NcclBlocking
 from .locations import is_installed
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class Inspector:
         self._pid = os.getpid()
         self._main_thread = threading.get_ident()
         self._recorder = FlightRecorder()
+        self._nccl = NcclBlocking()
         self._exceptions = ExceptionLog(self._collective_counts, lambda: self._record_exit(is_os_exit=True))
         self._lock = threading.Lock()
         """Held during calls into torch, which must not overlap with interpreter shutdown."""
@@ -150,9 +152,18 @@ class Inspector:
             self._add_threads(state)
             if counters := self.counters():
                 state |= self._cached_collectives(counters)
-                main = list(stacks.walk(stacks.current_frames().get(self._main_thread)))
-                state["is_blocked"] = self._recorder.records_all_backends() and waits.is_blocked(main)
+                state |= self._blocking(state["groups"] or {})
         return state
+
+    def _blocking(self, groups: dict[str, Any]) -> dict[str, Any]:
+        if not records_all_backends():
+            return {}
+        main = list(stacks.walk(stacks.current_frames().get(self._main_thread)))
+        if waits.is_blocked(main, has_gpu=uses_nccl()):
+            return {"is_blocked": True}
+        innermost, _ = main[-1]
+        with self._locked(0.1) as is_held:
+            return self._nccl.observe(innermost, groups) if is_held and uses_nccl() else {}
 
     def _cached_collectives(self, counters: list[str]) -> dict[str, Any]:
         """A dump holds the GIL for milliseconds. It lags behind the counters, so the cache also expires."""
@@ -161,9 +172,9 @@ class Inspector:
             self._dump = key, self._collectives(with_stacks=False)
         return self._dump[1]
 
-    def pending_backends(self) -> set[str] | None:
+    def has_pending_call(self) -> bool | None:
         with self._locked(0.1) as is_held:
-            return self._recorder.pending_backends() if is_held else None
+            return self._recorder.has_pending_call() if is_held else None
 
     def thread_stacks(self) -> list[stacks.Stack]:
         """Return all stacks, the main thread's first. Unlike ``state``, this is cheap enough to repeat."""

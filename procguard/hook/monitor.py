@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from . import VARIABLE, channel, progress_bars
+from . import VARIABLE, channel, flight_recorder, progress_bars
 from .import_log import ImportLog
 from .inspector import Inspector
 from .wait_counts import WaitCounts
@@ -30,8 +30,10 @@ class Monitor:
         self._pid = os.getpid()
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
+        if settings["diagnose"]:  # before the import log, which would take this for a change by the script
+            flight_recorder.turn_on()
         self._imports = ImportLog() if settings["log_imports"] else None
-        self._waits = WaitCounts(self._inspector.pending_backends)
+        self._waits = WaitCounts(self._inspector.has_pending_call)
         self._counters: list[str] = []
         """The flight recorder's counters at the last report. Any change counts as progress."""
 

@@ -41,7 +41,7 @@ def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[st
     return {} if is_blocked and frames and _is_native_wait(*frames[-1]) else None
 
 
-def is_blocked(main: Frames) -> bool:
+def is_blocked(main: Frames, *, has_gpu: bool = False) -> bool:
     """Whether the main thread certainly cannot continue until an operation of c10d completes."""
     frame, line = main[-1]
     file = frame.f_code.co_filename
@@ -49,7 +49,7 @@ def is_blocked(main: Frames) -> bool:
     if file.endswith((C10D, RANK_GROUP)) and detect_wait_for_ranks(main) is not None:
         return True
     if function == "_engine_run_backward":  # DDP waits for its buckets at the end of the backward pass
-        return is_main_thread_parked()
+        return not has_gpu and is_main_thread_parked()  # with a GPU, another thread runs the whole pass
     receivers = _UNTIMED_WAIT.findall(linecache.getline(file, line or 0))
     return any(_is_torch_object(frame, receiver, "Work") for receiver in receivers)
 

@@ -40,9 +40,9 @@ def sample(
     return Sample(empty_state), []
 
 
-def take_wait_counts(hook: WorkerHook, local_rank: int) -> tuple[int, int]:
+def take_wait_counts(hook: WorkerHook, local_rank: int) -> tuple[int, float]:
     """Return how often a worker has sampled itself since the last call, and how often it was waiting."""
-    counts = [(0, 0)]
+    counts = [(0, 0.0)]
     for path in _live_sockets(hook, local_rank).values():
         with suppress(OSError, ValueError):
             samples, waiting = query_hook(path, "wait counts", ANSWER_TIMEOUT_S)

@@ -1,6 +1,6 @@
 """Finds the ranks of one world that the others keep waiting for, and adds up the cost. Does no I/O.
 
-All ranks have the same step time, so each one samples whether it is waiting in a collective. The remaining
+All ranks have the same step time, so each one measures how long it waits in collectives. The remaining
 share of its time takes the place of a replica's compute time in ``lighthouse.health.stragglers``.
 
 A *window* lasts several seconds and contains at least one step. The rule uses the median of the windows, so
@@ -45,7 +45,7 @@ class Windows:
         self._host = host
         self._windows: deque[tuple[int, float]] = deque(maxlen=HORIZONS[-1])
 
-    def add(self, samples: int, waiting: int) -> None:
+    def add(self, samples: int, waiting: float) -> None:
         if samples:
             self._windows.append((samples, 1 - waiting / samples))
 

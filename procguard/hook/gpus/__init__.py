@@ -1,0 +1,1 @@
+"""Evidence about waits under NCCL, whose calls return before they have run."""

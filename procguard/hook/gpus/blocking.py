@@ -1,0 +1,75 @@
+"""Finds out whether NCCL blocks the main thread. Nothing here waits for a device, or queues work on it."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from types import FrameType
+from typing import Any
+
+from ..wait_counts import is_main_thread_parked
+from ..waits import C10D
+
+
+class NcclBlocking:
+    """Follows the main thread from one sample of a standstill to the next."""
+
+    def __init__(self) -> None:
+        self._position: object = None
+        self._side_streams: dict[int, set[Any]] = {}
+
+    def observe(self, frame: FrameType, groups: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields to add to a sample.
+
+        Args:
+            frame: the main thread's innermost frame.
+            groups: the result of ``FlightRecorder.groups``.
+        """
+        previous = self._position
+        self._position = id(frame), frame.f_code, frame.f_lasti
+        if self._position != previous:
+            return {}
+        calls = [call for group in groups.values() for call in group["calls"] if call["is_pending"]]
+        if frame.f_code.co_filename.endswith(C10D) and "async_op" in frame.f_code.co_varnames:
+            if calls:
+                return {"is_blocked": True}
+            # NCCL connects on the host, before the recorder shows the collective as pending.
+            c10d = sys.modules["torch.distributed.distributed_c10d"]
+            group = frame.f_locals.get("group") or c10d.GroupMember.WORLD
+            return {"is_blocked": True, "wait": {"members": sorted(c10d.get_process_group_ranks(group))}}
+        if any(call["backend"] == "nccl" for call in calls) and _may_wait_for_device(frame):
+            return {"is_blocked": self._is_only_default_stream_busy()}
+        return {}
+
+    def _is_only_default_stream_busy(self) -> bool:
+        """Whether a pending collective must be in the default stream, where it blocks all later kernels.
+
+        PyTorch runs an asynchronous collective in a stream of its pool. The host may then be waiting for a
+        long kernel instead. Before PyTorch 2.8, all collectives run there.
+        """
+        torch = sys.modules["torch"]
+        # A query of any other device would create a context on it.
+        devices = list(filter(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count())))
+        busy = [device for device in devices if not torch.cuda.default_stream(device).query()]
+        return len(busy) == 1 and all(stream.query() for device in devices for stream in self._pool(device))
+
+    def _pool(self, device: int) -> set[Any]:
+        """Return PyTorch's side streams. It hands out those of each priority in turn."""
+        if device not in self._side_streams:
+            cuda = sys.modules["torch"].cuda
+            streams = set()
+            lowest, highest = cuda.Stream.priority_range()
+            for priority in range(highest, lowest + 1):
+                while (stream := cuda.Stream(device, priority)) not in streams:
+                    streams.add(stream)
+            self._side_streams[device] = streams
+        return self._side_streams[device]
+
+
+def _may_wait_for_device(frame: FrameType) -> bool:
+    """Whether the main thread spins or is parked in native code, as opposed to sleeping or reading."""
+    if frame.f_code.co_filename == threading.__file__:
+        return False
+    with open("/proc/self/stat", "rb") as file:
+        state = file.read().rpartition(b")")[2].split()[0]
+    return state == b"R" or is_main_thread_parked()
