@@ -450,6 +450,7 @@ class GroupLoop:
                 obstacle = ""
         with self._hangs as detector:
             detector.restart_obstacle = obstacle or self._missing_evidence()
+            detector.is_on_trial = self._machine.observed.is_on_trial
         if self._recovery and (conflict := self._recovery.release_conflict()):
             self._step(machine.NotStarted(conflict, OutcomeKind.FAILED))
 

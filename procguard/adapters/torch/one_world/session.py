@@ -28,6 +28,7 @@ from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.device_waits import DeviceWaits
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.nan.watch import NanWatch
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
@@ -122,6 +123,7 @@ class Session:
         self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
         self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
+        self._device_waits = DeviceWaits(state.model.model)
         self._check = ResumeCheck(self._snapshots, self.ranks, state.optimizers)
         self.signals.install(self._on_signal)
         if not self._snapshots.outlives_process:
@@ -194,6 +196,7 @@ class Session:
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
+        self._device_waits.step_ended()
         self._check.compare_repeated_step()
         self._numbers.step_ended()
         if restarted := self._numbers.take_message():
@@ -325,6 +328,7 @@ class Session:
             atexit.unregister(self._at_exit)
             self._nan.close()
             self._updates.close()
+            self._device_waits.close()
             self._ctrl_c.close()
             self._timer.cancel()
             self._snapshots.close()
