@@ -5,6 +5,9 @@ The other CUDA tests rely on it to expose the same bugs that a GPU would.
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 import torch
 
@@ -52,3 +55,14 @@ def test_operands_on_different_devices_are_rejected(cuda):
     for other in ("cpu", "cuda:1"):
         with pytest.raises(RuntimeError, match="cuda:0"):
             torch.ones(2, device="cuda:0") + torch.ones(2, device=other)
+
+
+def test_the_driver_is_initialized_by_its_first_use():
+    program = """
+import ctypes
+from procguard.hook.standby import _is_cuda_initialized
+assert not _is_cuda_initialized()
+ctypes.CDLL(None).cudaGetDeviceCount(None)
+assert _is_cuda_initialized()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
