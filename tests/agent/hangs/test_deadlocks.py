@@ -49,8 +49,8 @@ def test_a_link_is_down_only_if_both_a_connection_and_the_probe_fail():
     [
         ("mismatch", "mismatched collectives: rank 1"),
         ("cycle", "barrier #2 of group 1"),
-        ("cycle_in_a_first_collective", "called barrier #1 of group 2"),
-        ("metric_on_one_rank", "in metric_on_one_rank"),
+        ("cycle_in_a_first_collective", "in cycle_in_a_first_collective"),
+        ("metric_on_one_rank", "called all_reduce #11 in metric_on_one_rank"),
         ("cycle_of_receives", "waited for each other"),
         ("stopped_rank", "has suspended rank 1"),
     ],
