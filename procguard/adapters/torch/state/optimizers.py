@@ -11,6 +11,10 @@ from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import from_plain, to_plain
+from procguard.snapshots.format import KeyPath
+
+PARAMETER_STATE = ("state", "state")
+"""Where an ``OptimizerRecord`` has the state of the parameters."""
 
 
 class OptimizerRecord(TypedDict):
@@ -59,6 +63,10 @@ class OtherOptimizers:
     def has_shards(self) -> bool:
         return any(map(is_sharded, self._optimizers.values()))
 
+    def overwritable_entries(self, prefix: KeyPath) -> set[KeyPath]:
+        """Return the entries of the record at ``prefix`` whose live tensors a load would drop anyway."""
+        return {(*prefix, "by_index", index, *PARAMETER_STATE) for index in self._optimizers}
+
     def save(self) -> OptimizersRecord:
         record = OptimizersRecord(by_index={}, added={})
         for index, optimizer in self._optimizers.items():
@@ -92,6 +100,7 @@ class LooseParameters:
     """What an optimizer trains and none of ``modules`` holds, such as a learned temperature."""
 
     record_type = LooseParametersRecord
+    copies_tensors = True
 
     def __init__(self, modules: list[nn.Module], optimizers: list[Any]) -> None:
         self._modules = modules
