@@ -97,7 +97,9 @@ def _train_world(plan: Plan, workload: Workload) -> None:
     phases = Phases(plan, workload, model)
     optimizer = workload.optimizer
     checkpointer = (
-        Checkpointer(model=model, optimizer=optimizer, state=phases.state) if plan.mode == WORLD else None
+        Checkpointer(model=model, optimizer=optimizer, state={"metrics": phases.state})
+        if plan.mode == WORLD
+        else None
     )
     for step in range(checkpointer.step if checkpointer else 0, phases.steps):
         optimizer.zero_grad()
