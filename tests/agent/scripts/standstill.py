@@ -75,7 +75,9 @@ def evaluation_on_a_thread():
     def evaluate():
         select_device()
         evaluation()
-        dist.barrier(other_group)
+        # In the default stream, this barrier would be queued behind the main thread's.
+        with torch.cuda.stream(torch.cuda.Stream() if ON_GPU else None):
+            dist.barrier(other_group)
 
     if rank == 0:
         threading.Thread(target=evaluate).start()
