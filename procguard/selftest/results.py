@@ -19,7 +19,6 @@ WARM_RESTART = "warm restart"
 MISMATCH = "mismatch"
 TOLERANCE = 1e-3
 """Relative to how far training has moved the weights. Replicas sum gradients in another order than DDP."""
-MISMATCH_FUNCTION = "_mismatch_on_request"
 
 Events = Sequence[dict[str, Any]]
 """Entries of the launcher's event log."""
@@ -101,10 +100,10 @@ def warm_restart_problem(events: Events) -> str:
     return "" if any(event["name"] == "warm start" for event in events) else "the workers started cold"
 
 
-def mismatch_problem(events: Events) -> str:
-    """Return an empty string if a diagnosis names the function that called the extra collective."""
-    summaries = (event["metadata"]["summary"] for event in events if event["name"] == "diagnosis")
-    return "" if any(MISMATCH_FUNCTION in summary for summary in summaries) else "the call was not named"
+def mismatch_problem(events: Events, rank: int) -> str:
+    """Return an empty string if a diagnosis blames only the rank that called the extra collective."""
+    blamed = [event["metadata"]["ranks"] for event in events if event["name"] == "diagnosis"]
+    return "" if [rank] in blamed else f"rank {rank} was not blamed"
 
 
 def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:

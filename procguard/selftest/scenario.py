@@ -123,7 +123,7 @@ class _Trial:
         if name == WARM_RESTART:
             fault.problem = warm_restart_problem(events)
         elif name == MISMATCH and plan.machine.shows_deadlocks:
-            fault.problem = mismatch_problem(events)
+            fault.problem = mismatch_problem(events, self._workers - 1)
 
     def resume_and_measure(self, plan: Plan) -> None:
         if self._error:

@@ -63,8 +63,10 @@ def test_a_warm_restart_fails_its_check_if_it_is_retried_cold():
     assert row.status == "failed" and row.detail.endswith("started cold, because it failed")
 
 
-def test_a_mismatch_fails_its_check_if_the_diagnosis_names_another_call():
-    assert results.mismatch_problem([{"name": "diagnosis", "metadata": {"summary": "rank 0 is in main"}}])
+def test_a_mismatch_fails_its_check_if_the_diagnosis_blames_another_rank():
+    events = [{"name": "diagnosis", "metadata": {"ranks": [0]}}]
+    assert results.mismatch_problem(events, 0) == ""
+    assert results.mismatch_problem(events, 1) == "rank 1 was not blamed"
 
 
 def test_costs_are_relative_to_plain_pytorch():
