@@ -8,8 +8,10 @@ import zlib
 
 import pytest
 
-from procguard.snapshots.directory import MANIFEST, MANIFEST_BYTES_MAX, CheckpointDirectory
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.directory.manifest import MANIFEST_BYTES_MAX
 from procguard.snapshots.format import Damaged, Job, Part
+from procguard.snapshots.layouts import MANIFEST
 from procguard.snapshots.owners import OWNERS, check_owner
 
 NESTED = b"[" * 200_000 + b"]" * 200_000

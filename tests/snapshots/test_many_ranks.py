@@ -19,8 +19,7 @@ from msgspec.structs import replace
 from benchmarks.many_ranks import first_rank_operations, part_of
 from procguard.errors import CheckpointError
 from procguard.snapshots import activity, dcp_files, summaries
-from procguard.snapshots import directory as directory_module
-from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.directory import CheckpointDirectory, publishing
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.layouts import STAGING
 from procguard.snapshots.server.client import SnapshotClient
@@ -33,7 +32,7 @@ from tests.harness.waiting import DEADLINE_S, until
 
 @pytest.fixture
 def large(monkeypatch):
-    monkeypatch.setattr(directory_module, "INLINE_ENTRIES_MAX", 0)
+    monkeypatch.setattr(publishing, "INLINE_ENTRIES_MAX", 0)
 
 
 def stage(place, ranks=3, step=1, without=()):
@@ -86,8 +85,8 @@ def test_a_tensor_that_one_rank_names_and_no_rank_stores_prevents_the_commit(tmp
 
 def test_a_large_commit_decodes_two_indexes_and_reports_progress_for_every_rank(tmp_path, large, monkeypatch):
     (directory, part), decoded, reports = stage(str(tmp_path), ranks=12), [], []
-    decode = directory_module._decoded
-    monkeypatch.setattr(directory_module, "_decoded", lambda index: decoded.append(index) or decode(index))
+    decode = publishing.decode_index
+    monkeypatch.setattr(publishing, "decode_index", lambda index: decoded.append(index) or decode(index))
     assert directory.publish(part, 1, on_progress=lambda: reports.append(None))
     assert len(decoded) == 2 and len(reports) >= 12
     place = directory.dir_of(1)

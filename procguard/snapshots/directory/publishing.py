@@ -1,0 +1,238 @@
+"""Publishes a checkpoint once all of its parts are staged."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+import zlib
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.errors import CheckpointError
+from procguard.snapshots import dcp_files, retention, summaries
+from procguard.snapshots.directory.manifest import (
+    Manifest,
+    encode_manifest,
+)
+from procguard.snapshots.directory.pruning import PruningDirectory
+from procguard.snapshots.directory.reading import DCP_CHECKSUMS, index_file
+from procguard.snapshots.directory.staging import ReadChunk, StagingDirectory
+from procguard.snapshots.directory.verifying import as_damage, decode_index
+from procguard.snapshots.format import (
+    Damaged,
+    Part,
+    missing_tensor,
+)
+from procguard.snapshots.layouts import MANIFEST, CommitLayout
+from procguard.system.decoding import resolved
+from procguard.system.threads import map_concurrently
+
+INLINE_ENTRIES_MAX = 250_000
+INLINE_VALUES_MAX = 50_000
+"""DCP's metadata delays a commit by a few seconds for this many entries of all ranks, or plain values of one.
+
+A larger checkpoint is published without it.
+"""
+_CONCURRENT_READS = 32
+"""Hides the latency of a bucket or a network file system, where a commit reads one summary per rank."""
+
+_log = logging.getLogger(__name__)
+
+
+class _NonFinite(msgspec.Struct):
+    """Decodes one field of a ``Part``, which is much faster than all of them."""
+
+    non_finite: tuple[str, ...] = ()
+
+
+class CheckpointDirectory(StagingDirectory, PruningDirectory):
+    """The checkpoints of one job, on a file system or in a bucket. Methods raise ``OSError``.
+
+    Attributes:
+        job: the running job. If it is set, a checkpoint that was copied in does not count as a save.
+    """
+
+    _reported_step = -1
+
+    def write(
+        self,
+        part: Part,
+        read: ReadChunk,
+        keep: int,
+        ranks: Collection[int] | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Call ``stage`` and ``publish``, unless this step or a later one is already published."""
+        try:
+            if self.has_step_or_later(part.step):
+                return True
+            try:
+                self.stage(part, read)
+                is_saved = self.publish(part, keep, ranks, on_progress)
+            except ConnectionError:  # a streamed upload cannot repeat a request that was reset
+                self.stage(part, read)
+                is_saved = self.publish(part, keep, ranks, on_progress)
+            if not is_saved:
+                return False
+        except OSError:
+            # Another writer may have published this step and deleted the staging directory.
+            if not self.has_step_or_later(part.step):
+                raise
+        with suppress(OSError, Damaged):
+            self._discard_if_unused(part)
+        return True
+
+    def _discard_if_unused(self, part: Part) -> None:
+        """A writer that lost a race in a bucket may have added files after the winner cleaned up."""
+        staged = self._layout.staged(part.step, part.snapshot)
+        if isinstance(self._layout, CommitLayout) and not (
+            part.step in self.steps() and self.place_of(part.step) == staged
+        ):
+            self._layout.begin(part.step, part.snapshot)
+            self.remove_staged(part.step + 1)
+
+    def publish(
+        self,
+        part: Part,
+        keep: int,
+        ranks: Collection[int] | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Publish the checkpoint that ``part`` belongs to, if all its parts are staged.
+
+        Returns whether a checkpoint of this step or a later one now exists.
+
+        Args:
+            keep: the number of checkpoints to retain.
+            ranks: the ranks whose parts must be staged. Default: all ranks.
+            on_progress: called frequently. It may raise to abort.
+        """
+        ranks = ranks or range(part.ranks)
+        if self.has_step_or_later(part.step) or not {*ranks} <= self.staged_ranks(part.step, part.snapshot):
+            return self.has_step_or_later(part.step)
+        try:
+            described = self._prepare_commit(part, sorted(ranks), on_progress)
+        except Damaged as error:  # usually, another writer has just published the files
+            raise OSError(f"cannot read the staged parts of step {part.step}: {error}") from None
+        finally:
+            self._layout.end_progress(part.step, part.snapshot)
+        steps = self.steps()
+        described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        described.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
+        with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
+            file.write(encode_manifest(described))
+        if steps and steps[0] >= part.step:
+            if self.has_step_or_later(part.step):
+                return True
+            self._make_way(part.step, steps)
+        self._layout.commit(part.step, part.snapshot)
+        self._prune(part.step, keep)
+        return True
+
+    def _prepare_commit(self, part: Part, ranks: list[int], on_progress: Callable[[], None]) -> Manifest:
+        """Check the staged parts, add DCP's files unless they are large, and return the manifest."""
+        staged = self._layout.staged(part.step, part.snapshot)
+
+        def progress() -> None:
+            on_progress()
+            self._layout.show_progress(part.step, part.snapshot)
+
+        def part_of(rank: int) -> Part:
+            progress()
+            return decode_index(self._index(staged, rank))
+
+        found = {}
+        non_finite = set[str]()
+        sizes = {entry.name: entry.size for entry in self.storage.entries(staged, "procguard-")}
+
+        def tail_of(rank: int) -> bytes:
+            start = max(0, sizes.get(index_file(rank), 0) - summaries.TAIL_BYTES)
+            return self.storage.read_range(f"{staged}/{index_file(rank)}", start, summaries.TAIL_BYTES)
+
+        with as_damage():
+            for rank, tail in zip(ranks, map_concurrently(tail_of, ranks, _CONCURRENT_READS), strict=True):
+                progress()
+                found[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
+                if found[rank].has_non_finite:
+                    content = self._index(staged, rank)
+                    non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
+        if not summaries.proves_complete(found, part_of) and (key := missing_tensor([*map(part_of, ranks)])):
+            raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
+        if non_finite and len(non_finite) > sum(
+            self.merits(newest).non_finite for newest in self.steps()[:1]
+        ):
+            _log.warning(
+                "The model has NaN or infinite values at step %d, such as in %r", part.step, min(non_finite)
+            )
+        is_large = (
+            sum(summary.tensors + summary.values for summary in found.values()) > INLINE_ENTRIES_MAX
+            or max(summary.values for summary in found.values()) > INLINE_VALUES_MAX
+        )
+        new_file = partial(self._layout.new_file, part.step, part.snapshot)
+        files = {} if is_large else dcp_files.write_metadata(map(part_of, ranks), new_file, progress)
+        return Manifest(
+            max(summary.format for summary in found.values()),
+            part.step,
+            time.time(),
+            {rank: summary.crc32 for rank, summary in found.items()},
+            part.job,
+            non_finite=len(non_finite),
+            files=files,
+            defers_dcp=is_large,
+        )
+
+    def _summarize(self, staged: str, rank: int) -> summaries.PartSummary:
+        content = self._index(staged, rank)
+        return summaries.summarize(decode_index(content), zlib.crc32(content))
+
+    def publish_abandoned(self) -> None:
+        """Publish the newest checkpoint whose writers staged every part, but were killed before the commit.
+
+        No checkpoint is deleted, because the caller has yet to show that it can resume from this one.
+        """
+        for step, snapshot in sorted(self._layout.unpublished(), reverse=True):
+            with suppress(OSError, CheckpointError):
+                if 0 in self.staged_ranks(step, snapshot):
+                    part = decode_index(self._index(self._layout.staged(step, snapshot), 0))
+                    if self.publish(replace(part, step=step, snapshot=snapshot), keep=sys.maxsize):
+                        return
+
+    def _make_way(self, step: int, steps: list[int]) -> None:
+        """Handle checkpoints of this step or later ones that ``job`` did not write."""
+        if step in steps:
+            _log.warning("Renaming %s to *.replaced-*, because this job did not write it", self.dir_of(step))
+            self._layout.set_aside(step, "replaced")
+            self._milestones.pop(step, None)
+        if steps[0] > step and steps[0] != self._reported_step:
+            self._reported_step = steps[0]
+            _log.warning(
+                "This job is at step %d and did not write %s. A restart resumes from it unless you move it",
+                step,
+                self.dir_of(steps[0]),
+            )
+
+    def complete(self, step: int, on_progress: Callable[[int, int], None]) -> None:
+        """Add the files that only ``dcp.load`` reads, if they were deferred. No other file changes.
+
+        ``on_progress`` takes the number of parts that are done, and their total.
+        """
+        if not self.lacks_dcp_files(step):
+            return
+        parts = self.parts(step)
+        done = 0
+
+        def counted() -> Iterator[Part]:
+            nonlocal done
+            for rank in parts.ranks:
+                yield parts.read(rank)
+                done += 1
+
+        add_file = partial(self._layout.add_file, self.place_of(step))
+        checksums = dcp_files.write_metadata(counted(), add_file, lambda: on_progress(done, len(parts.ranks)))
+        with add_file(DCP_CHECKSUMS) as file:
+            file.write(msgspec.json.encode(checksums))
