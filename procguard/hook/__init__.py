@@ -51,8 +51,9 @@ def install() -> None:
 
         atexit.register(teardown.skip_collection_after_exception)
     if settings["prefix"].endswith("/0"):
-        from . import sources
+        from . import joining, sources
 
+        joining.warn_of_ignored_accelerate_config()
         sources.record_sources(os.path.dirname(settings["prefix"]))
     is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
     if settings.get("auto_prepare") or settings.get("reports_updates") or is_replicated:

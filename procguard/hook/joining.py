@@ -1,4 +1,4 @@
-"""Makes the script join the job (``--auto-prepare``), or warns if it trains without having joined."""
+"""Makes the script join the job (``--auto-prepare``), and warns if the launch lacks an option that it needs."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ USAGE = 2
 UPDATED_SUFFIX = ".updated"
 TRAINER_MODULE = "procguard.client.manager"
 """A process that has not imported this module cannot have joined."""
+ACCELERATE_CONFIG_VARIABLE = "PROCGUARD_ACCELERATE_CONFIG"
+"""Holds the file that ``--accelerate-config`` has applied."""
 NOT_JOINED = (
     "procguard-run: this replica trains without having joined the job, so the replicas are independent "
     "copies. Add --auto-prepare for a Transformers or Lightning script, or call prepare() in a training loop"
@@ -80,3 +82,33 @@ def _watch_optimizers(module: Any) -> None:
             optimizer.register_step_post_hook(after_step)
 
     module.Optimizer.__init__ = initialize_and_watch
+
+
+def warn_of_ignored_accelerate_config() -> None:
+    """Name Accelerate's default file once the script uses Accelerate. Many scripts only import it."""
+    counters = ("RANK", "REPLICA_GROUP_ID", "TORCHELASTIC_RESTART_COUNT")
+    if ACCELERATE_CONFIG_VARIABLE in os.environ or any(os.environ.get(name, "0") != "0" for name in counters):
+        return
+    cache = os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
+    home = os.path.expanduser(os.environ.get("HF_HOME", cache))
+    path = os.path.join(home, "accelerate", "default_config.yaml")
+    if os.path.isfile(path):
+        after_import("accelerate.state", partial(_warn_at_first_use, path))
+
+
+def _warn_at_first_use(path: str, module: Any) -> None:
+    initialize = module.AcceleratorState.__init__
+    has_warned = False
+
+    @wraps(initialize)
+    def warn_and_initialize(*args: Any, **kwargs: Any) -> None:
+        nonlocal has_warned
+        if not has_warned:
+            has_warned = True
+            sys.stderr.write(
+                "procguard-run: Accelerate's default configuration is not applied. To apply it, add "
+                f"--accelerate-config {path}\n"
+            )
+        initialize(*args, **kwargs)
+
+    module.AcceleratorState.__init__ = warn_and_initialize

@@ -94,7 +94,7 @@ class Checkpointer:
         restore_attributes: bool = True,
         checkpoint_every: int | timedelta | None = None,
         keep_checkpoints: int | None = None,
-        keep_every: int | None = None,
+        keep_every: int | timedelta | None = None,
         snapshot_every: int | None = None,
         snapshot_buffers: int | None = None,
         stop_signals: Sequence[str | int] = STOP_SIGNALS,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -42,7 +43,7 @@ class SnapshotLabels(NamedTuple):
     job: Job
     replica: str
     keep_checkpoints: int
-    keep_every: int
+    keep_every: int | timedelta
     needs_every_rank: bool
 
 
@@ -227,7 +228,8 @@ class LiveState:
             capture.structure,
             chunks,
             job=labels.job,
-            keep_every=labels.keep_every,
+            keep_every=labels.keep_every if isinstance(labels.keep_every, int) else 0,
+            keep_every_s=0.0 if isinstance(labels.keep_every, int) else labels.keep_every.total_seconds(),
             sources=sources,
             unverified=unverified,
             content_ids={chunk.key: content_ids[chunk.key] for chunk in chunks if chunk.key in content_ids},

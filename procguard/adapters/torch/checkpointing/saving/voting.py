@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from datetime import timedelta
 
 from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
@@ -26,12 +27,13 @@ class Voter:
     """
 
     def __init__(
-        self, ranks: RankGroup, pool: BufferPool, writes: DiskWrites, keep_every: int | None
+        self, ranks: RankGroup, pool: BufferPool, writes: DiskWrites, keep_every: int | timedelta | None
     ) -> None:
         self._ranks = ranks
         self._pool = pool
         self._writes = writes
         self._keep_every = keep_every
+        self._last_step_at = time.time()
         self.serial = 0
         self._num_votes = 0
         self._await_votes: Callable[[], list[bool]] | None = None
@@ -57,7 +59,7 @@ class Voter:
         """Vote after a successful step. The copy of the previous snapshot must have ended."""
         schedule = self._pool.schedule
         mirroring = self._pool.mirroring
-        if self._keep_every and step % self._keep_every == 0:
+        if self._is_milestone_due(step):
             schedule.request_checkpoint()
         timing = schedule.vote(step, time.monotonic(), is_writer=is_writer)
         vote = self._failures._replace(
@@ -70,6 +72,15 @@ class Voter:
             vote = mirroring.vote(vote._replace(needs_mirror=True), time.monotonic())
         self.serial = self._num_votes + 1
         self._cast(vote)
+
+    def _is_milestone_due(self, step: int) -> bool:
+        if not isinstance(self._keep_every, timedelta):
+            return self._keep_every is not None and step % self._keep_every == 0
+        period_s = self._keep_every.total_seconds()
+        previous_period = self._last_step_at // period_s
+        self._last_step_at = time.time()
+        # Each node's clock would begin the period at another step.
+        return self._ranks.rank == 0 and self._last_step_at // period_s != previous_period
 
     def vote_discarded(self) -> None:
         self._cast(Vote(is_discarded=True))

@@ -52,7 +52,7 @@ def prepare(
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | timedelta | None = None,
     keep_checkpoints: int | None = None,
-    keep_every: int | None = None,
+    keep_every: int | timedelta | None = None,
     snapshot_every: int | None = None,
     snapshot_buffers: int | None = None,
     check_outliers: bool | None = None,
@@ -102,7 +102,7 @@ def prepare(
             ``progress_timeout`` defaults to "auto".
         checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
         keep_checkpoints: number of checkpoints to keep. Default: 3.
-        keep_every: steps between milestones, which are additional checkpoints that are kept permanently.
+        keep_every: the steps or the time between milestones, which are checkpoints that are kept permanently.
         snapshot_every: steps between snapshots, which are in-memory checkpoints held by the ``procguard-run``
             launcher. Default: the shortest interval at which snapshots take at most 3% of the training time.
         snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2. Setting
