@@ -330,6 +330,8 @@ class TrainerSettings:
     """The default of the ``checkpoint_every`` argument."""
     keep_checkpoints: int | None = _variable("PROCGUARD_KEEP_CHECKPOINTS", integer_parser(1))
     """The default of the ``keep_checkpoints`` argument."""
+    keep_every: int | timedelta | None = _variable("PROCGUARD_KEEP_EVERY", parse_steps_or_duration)
+    """The default of the ``keep_every`` argument."""
 
     @property
     def group(self) -> str:

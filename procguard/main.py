@@ -45,7 +45,7 @@ SUBCOMMANDS = {
         "procguard.agent.checks.command", "check_node", "Check this machine's GPUs and InfiniBand ports."
     ),
     "checkpoints": Subcommand(
-        "procguard.cli.checkpoints", "checkpoints", "List, verify, and export checkpoints."
+        "procguard.cli.checkpoints", "checkpoints", "List, verify, export, and rewind checkpoints."
     ),
     "demo": Subcommand(
         "procguard.demo.command", "demo", "Run a small training job and inject replica failures."
@@ -78,6 +78,13 @@ SUBCOMMANDS = {
     "stop": Subcommand(_GUARD, "stop", "Stop a guard's workers without restarting them."),
     "tasks": Subcommand(_GUARD, "tasks", "Show the tasks assigned to each worker."),
 }
+SECTIONS = {
+    "Inspect and control a job": ("status", "report", "failures", "checkpoints", "drain", "kill"),
+    "Test a machine": ("selftest", "check-node", "demo"),
+    "Set up a cluster": ("keys", "slurm"),
+    "Control a guard": ("check-config", "start", "stop", "restart", "reload", "logs", "events", "tasks"),
+}
+"""The subcommands by purpose, as ``--help`` lists them."""
 
 
 class _UsageException(click.ClickException):
@@ -97,8 +104,9 @@ class _LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, subcommand.summary) for name, subcommand in SUBCOMMANDS.items()])
+        for title, names in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name, SUBCOMMANDS[name].summary) for name in names])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -129,8 +137,14 @@ class _LazyGroup(click.Group):
 def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
     """Keep distributed training running through failures.
 
-    Run `procguard --config FILE` to start a guard. Use the subcommands to inspect and control a running
-    guard or lighthouse.
+    To launch a training job, use procguard-run in place of torchrun:
+
+    \b
+      procguard-run --nproc-per-node gpu --checkpoint-dir run1 train.py
+      procguard-run --help
+
+    The commands below inspect and control such a job. `procguard --config FILE` starts a guard, which
+    supervises arbitrary processes.
     """
     if ctx.invoked_subcommand is None:
         if config is None:

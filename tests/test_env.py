@@ -152,6 +152,7 @@ def test_every_trainer_environment_variable_is_parsed_into_its_settings_field() 
         "PROCGUARD_SEED_MICRO_BATCHES": "1",
         "PROCGUARD_CHECKPOINT_EVERY": "90s",
         "PROCGUARD_KEEP_CHECKPOINTS": "2",
+        "PROCGUARD_KEEP_EVERY": "500",
         "REPLICA_ID": "replica-3",
         "REPLICA_GROUP_ID": "3",
         "NUM_REPLICA_GROUPS": "4",

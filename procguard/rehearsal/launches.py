@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from procguard.agent.command_line import accelerate_config
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.option_table import MONITORING, NODES, OPTIONS
 from procguard.agent.command_line.options import CommandLine
@@ -48,6 +49,7 @@ def real_directory(line: CommandLine, environment: Mapping[str, str]) -> str:
 
 def validate(line: CommandLine, environment: Mapping[str, str]) -> None:
     """Raise ``UsageError`` if the command cannot be rehearsed."""
+    line, _ = accelerate_config.apply(line, environment)
     options = line.options
     if options["replicas"] or (TrainerSettings.read(environment).num_replica_groups or 1) > 1:
         raise UsageError(

@@ -98,7 +98,7 @@ class Part(Struct, frozen=True):
     job: Job | None = None
     """The job that took the snapshot. In a checkpoint, that of the manifest counts."""
     keep_every: int = 0
-    """The interval between milestones, or 0 for none."""
+    """The steps between milestones, or 0 for none."""
     non_finite: tuple[str, ...] = ()
     """In a checkpoint, the keys of the model's chunks that hold NaN or an infinity."""
     sources: tuple[int, ...] = ()
@@ -110,6 +110,8 @@ class Part(Struct, frozen=True):
     """
     content_ids: dict[str, str] = {}
     """Random IDs of frozen chunks, by key. A chunk keeps its ID only while it is known to be unchanged."""
+    keep_every_s: float = 0.0
+    """The time between milestones, or 0 for none."""
 
 
 class TensorNode(NamedTuple):

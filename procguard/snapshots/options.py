@@ -27,11 +27,11 @@ class CheckpointOptions:
     keep_checkpoints: int = 3
     snapshot_every: int | None = None
     snapshot_buffers: int | None = None
-    keep_every: int | None = None
+    keep_every: int | timedelta | None = None
 
     def __post_init__(self) -> None:
         every = self.checkpoint_every
-        if not (every > timedelta(0) if isinstance(every, timedelta) else _is_count(every, 1)):
+        if not _is_interval(every):
             raise UsageError(f"checkpoint_every is {every!r}; use a number of steps or a positive timedelta")
         if not _is_count(self.keep_checkpoints, 1):
             raise UsageError(f"keep_checkpoints is {self.keep_checkpoints!r}; use an integer of at least 1")
@@ -39,8 +39,10 @@ class CheckpointOptions:
             raise UsageError(
                 f"snapshot_every is {self.snapshot_every!r}; use a number of steps, or None to adapt it"
             )
-        if self.keep_every is not None and not _is_count(self.keep_every, 1):
-            raise UsageError(f"keep_every is {self.keep_every!r}; use a number of steps, or None")
+        if self.keep_every is not None and not _is_interval(self.keep_every):
+            raise UsageError(
+                f"keep_every is {self.keep_every!r}; use a number of steps, a positive timedelta, or None"
+            )
         buffers = self.snapshot_buffers
         if buffers is not None and not (_is_count(buffers, 0) and buffers <= SLOTS_MAX):
             raise UsageError(
@@ -51,7 +53,7 @@ class CheckpointOptions:
     def pop_from(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
         """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set.
 
-        ``checkpoint_dir``, ``checkpoint_every`` and ``keep_checkpoints`` default to the launcher's options.
+        An option that ``procguard-run`` also has defaults to the launcher's value.
         """
         settings = TrainerSettings.read()
         values = {option.name: arguments.pop(option.name, None) for option in fields(cls)}
@@ -63,6 +65,7 @@ class CheckpointOptions:
         defaults = {
             "checkpoint_every": settings.checkpoint_every,
             "keep_checkpoints": settings.keep_checkpoints,
+            "keep_every": settings.keep_every,
         }
         given = {name: value for name, value in defaults.items() if value is not None} | given
         name = os.fspath(directory) if isinstance(directory, (str, os.PathLike)) else None
@@ -105,3 +108,7 @@ def _outside_of_real_job(name: str) -> str:
 
 def _is_count(value: Any, least: int) -> bool:
     return type(value) is int and value >= least
+
+
+def _is_interval(value: Any) -> bool:
+    return value > timedelta(0) if isinstance(value, timedelta) else _is_count(value, 1)

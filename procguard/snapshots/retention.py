@@ -27,6 +27,7 @@ class Merits(NamedTuple):
     is_milestone: bool
     non_finite: float
     """How many of the model's tensors hold NaN or an infinity. Infinite for a damaged checkpoint."""
+    published_at: float = 0.0
 
 
 def expired(
@@ -51,6 +52,19 @@ def is_milestone(step: int, every: int, steps: Iterable[int], merits: Callable[[
     if not 0 < every <= step:
         return False
     return not any(merits(earlier).is_milestone for earlier in steps if step - step % every <= earlier < step)
+
+
+def is_timed_milestone(
+    now: float, every_s: float, steps: Iterable[int], merits: Callable[[int], Merits]
+) -> bool:
+    """Whether a checkpoint is the first since the Unix time passed a multiple of ``every_s``, unless that is 0.
+
+    Fixed periods do not drift, and need no timer that outlives a restart. ``steps`` are in descending order.
+    """
+    if not every_s:
+        return False
+    latest = next((earlier for earlier in map(merits, steps) if earlier.is_milestone), None)
+    return latest is None or latest.published_at // every_s != now // every_s
 
 
 def scan(

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from procguard.agent.command_line import slurm
+from procguard.agent.command_line import accelerate_config, slurm
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.monitoring import monitoring_of
 from procguard.agent.command_line.options import parse
@@ -63,6 +63,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
                     slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
+                line, variables = accelerate_config.apply(line, os.environ)
+                os.environ.update(variables)
                 os.environ.update(_script_defaults(line.options))
                 plan = build_plan(line, os.environ)
                 publisher = Publisher(monitoring_of(line, plan, os.environ), console)
@@ -97,6 +99,7 @@ def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:
         "PROCGUARD_SEED_MICRO_BATCHES": int(options["seed_micro_batches"]),
         "PROCGUARD_CHECKPOINT_EVERY": options["checkpoint_every"],
         "PROCGUARD_KEEP_CHECKPOINTS": options["keep_checkpoints"],
+        "PROCGUARD_KEEP_EVERY": options["keep_every"],
     }
     return {name: str(value) for name, value in variables.items() if value}
 

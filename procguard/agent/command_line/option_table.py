@@ -113,6 +113,24 @@ OPTIONS = (
         "N",
     ),
     Option(
+        "keep-every",
+        WORKERS,
+        "Also keep one checkpoint permanently in every interval, unless the script sets keep_every: a number "
+        "of steps, or a duration such as 6h. `procguard checkpoints rewind` goes back to one.",
+        values.interval,
+        None,
+        "INTERVAL",
+    ),
+    Option(
+        "accelerate-config",
+        WORKERS,
+        "Apply a configuration file of `accelerate launch`: its precision, FSDP and DeepSpeed settings, and "
+        "its processes and machines unless other options set them.",
+        values.text,
+        None,
+        "FILE",
+    ),
+    Option(
         "seed-micro-batches",
         WORKERS,
         "With --auto-prepare and --replicas, seed dropout and augmentation by the batch, so that failures do "

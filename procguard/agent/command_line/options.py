@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NoReturn
 
@@ -21,6 +21,8 @@ from procguard.errors import UsageError
 OPTION_ENV_TEMPLATE = "PET_{}"
 ABBREVIATIONS = {
     **{f"--{'checkpoint-'[:length]}": "--checkpoint-dir" for length in range(1, len("checkpoint-") + 1)},
+    **{f"--{'keep-'[:length]}": "--keep-checkpoints" for length in range(1, len("keep-") + 1)},
+    "--a": "--auto-prepare",
     "--h": "--help",
     "--no-": "--no-python",
     "--no_": "--no-python",
@@ -74,7 +76,7 @@ class CommandLine:
     """The parsed command line.
 
     ``options`` is keyed by names such as ``nproc_per_node``. ``given`` names the options that were set
-    explicitly or by ``--from-slurm``.
+    explicitly, by ``--from-slurm`` or by ``--accelerate-config``.
     """
 
     script: str
@@ -105,6 +107,19 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
     if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
         at += 1
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)
+
+
+def with_defaults(line: CommandLine, defaults: Mapping[str, RawValue]) -> CommandLine:
+    """Set the options that ``line`` leaves open, as if the user had given them."""
+    added = {
+        option.dest: _parse_value(option, defaults[option.dest])
+        for option in OPTIONS
+        if option.dest in defaults and option.dest not in line.given
+    }
+    raw_values = {**defaults, **line.raw_values}
+    return replace(
+        line, options={**line.options, **added}, given=frozenset(raw_values), raw_values=raw_values
+    )
 
 
 def _warm_restart(options: Mapping[str, Any], given: Mapping[str, RawValue]) -> Any:

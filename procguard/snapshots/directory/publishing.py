@@ -123,6 +123,8 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
             self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
         described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        if retention.is_timed_milestone(described.time, part.keep_every_s, steps, self.merits):
+            described.is_milestone = True
         described.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
         with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
             file.write(encode_manifest(described))

@@ -111,7 +111,7 @@ class DirectoryReader:
             manifest = self._manifest(self.place_of(step))
         except (Damaged, UsageError) as error:
             return retention.Merits(isinstance(error, UsageError), math.inf)
-        merits = retention.Merits(manifest.is_milestone, manifest.non_finite)
+        merits = retention.Merits(manifest.is_milestone, manifest.non_finite, manifest.time)
         if merits.is_milestone:
             self._milestones[step] = merits
         return merits
