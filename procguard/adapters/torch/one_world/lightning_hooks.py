@@ -18,11 +18,11 @@ from procguard.adapters.torch.state.optimizers import is_sharded
 from procguard.adapters.torch.state.side_effects import AttributeBackup, TensorBackup
 from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import is_dtensor
+from procguard.snapshots.state_keys import SAME_KEY
 from procguard.system.logs import once_per_console
 
 SAVE = "on_save_checkpoint"
 LOAD = "on_load_checkpoint"
-SAME_KEY = "__procguard_same_as__"
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)

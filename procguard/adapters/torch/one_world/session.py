@@ -109,7 +109,7 @@ class Session:
             options,
             self.ranks,
             state.model,
-            lambda: {"progress": {"step": self.step, "numbers": self._numbers.save()}} | state.save(),
+            self._save,
             settings,
             exits_on_restart=self.signals.handles(signal.SIGTERM),
             may_diverge=True,
@@ -119,6 +119,7 @@ class Session:
         )
         with resuming():
             self._snapshots.resume(self._read, self._load)
+            self._description = state.describe_model()
         self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
         self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
@@ -171,6 +172,10 @@ class Session:
         self._resumed = resumed._replace(state={})
 
     # --- each step ----------------------------------------------------------------------------------
+
+    def _save(self) -> dict[str, Any]:
+        progress = {"step": self.step, "numbers": self._numbers.save()}
+        return {"progress": progress} | self._state.save() | self._description.entry()
 
     def batch_fetched(self, batch: Any) -> None:
         """Call with each batch that the training loop receives, after the ``end_step`` that precedes it."""

@@ -18,6 +18,7 @@ from procguard.adapters.torch.state import migration, rng
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
 from procguard.adapters.torch.state.ddp import DdpState
 from procguard.adapters.torch.state.declared import declared_by
+from procguard.adapters.torch.state.description import ModelDescription
 from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
 from procguard.adapters.torch.state.graph import join
 from procguard.adapters.torch.state.model import ModelState
@@ -29,14 +30,12 @@ from procguard.adapters.torch.state.trainable import Trainable
 from procguard.adapters.torch.state.values import tag_of
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.format import KeyPath
-from procguard.snapshots.state_keys import LOOP_PART, has_framework_loop
+from procguard.snapshots.state_keys import ENGINE_KEY, LOOP_PART, has_framework_loop
 from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
 
 VERSION = 2
 """The version of the records under ``parts``. ``migration`` reads version 1, which had no number."""
-ENGINE_KEY = "procguard_engine"
-"""The entry of ``state`` that holds a DeepSpeed engine or an FSDP1 model."""
 NAMES_MAX = 20
 
 Read = Callable[[KeyPath, Any], Any]
@@ -184,6 +183,9 @@ class JobState:
         if self._attributes.failure:  # an older snapshot resumes exactly, and this one would not
             raise CheckpointError(self._attributes.failure)
         return {"state": declared, "parts": {"version": VERSION, **records}}
+
+    def describe_model(self) -> ModelDescription:
+        return ModelDescription(self._module)
 
     def caveat(self) -> str:
         """Return why a resume from the latest ``save`` may not be exact, or an empty string."""

@@ -27,9 +27,9 @@ import torch
 
 from procguard.adapters.torch.state import rng
 from procguard.errors import UsageError
+from procguard.snapshots.state_keys import TYPE_KEY as TYPE_KEY  # noqa: PLC0414  # re-exported
 from procguard.system.logs import once_per_console
 
-TYPE_KEY = "__procguard_type__"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 MAPPINGS = (dict, OrderedDict, Counter)
 SEQUENCES = (list, tuple)

@@ -14,7 +14,7 @@ def _load() -> None:
     try:
         if importlib.util.find_spec(__name__):
             importlib.import_module(__name__)
-        if "LOCAL_RANK" in os.environ and importlib.util.find_spec("procguard"):
+        if "LOCAL_WORLD_SIZE" in os.environ and importlib.util.find_spec("procguard"):
             importlib.import_module("procguard.rehearsal.probe.hooks").install()
     finally:
         sys.modules.setdefault(__name__, module)

@@ -18,6 +18,7 @@ from procguard.adapters.torch.checkpointing.settings import DATA_SEED, ScriptSet
 from procguard.adapters.torch.replicas.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.manager.resumed_state import first_bytes
+from procguard.adapters.torch.state.description import ModelDescription
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.rng import restore_generators
 from procguard.arrays.dtensors import local
@@ -54,6 +55,7 @@ class ManagerState:
         overrides: dict[str, tuple[str, StateFns] | None],
     ) -> None:
         self.model = model
+        self._description = ModelDescription(model.model)
         self._sampler = sampler
         self._overrides = overrides
         self._resumed: Resumed | None = None
@@ -82,7 +84,7 @@ class ManagerState:
             progress["samples_per_epoch"] = length
         if self._sampler is not None and loop_of(self._sampler.manager).position.is_in_epoch:
             progress["in_epoch"] = 1
-        return {"progress": progress, "state": parts}
+        return {"progress": progress, "state": parts} | self._description.entry()
 
     @property
     def step(self) -> int:

@@ -1,0 +1,100 @@
+"""Records what ``save_pretrained`` of Transformers and peft would write besides the weights."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from procguard.adapters.torch.state.description.live_model import LiveModel, Weight, is_instance
+from procguard.snapshots.export.description import PeftModel, TransformersModel
+from procguard.snapshots.export.peft import adapter_of
+
+RUNNING_STATISTICS = (".running_mean", ".running_var")
+"""Training changes these even in a frozen model."""
+
+
+def describe_transformers(model: LiveModel) -> TransformersModel | None:
+    if (found := model.trained_module(_is_transformers_model)) is None:
+        return None
+    module = found.module
+    config = json.loads(module.config.to_json_string())
+    config["architectures"] = [_class_of(module).__name__]
+    generation = getattr(module, "generation_config", None)
+    return TransformersModel(
+        config,
+        found.prefix,
+        None if generation is None else json.loads(generation.to_json_string()),
+        _tied_names(module, model.weights_under(found.prefix)),
+    )
+
+
+def _tied_names(module: Any, weights: dict[str, Weight]) -> list[str]:
+    """Transformers 4 does not list the pairs. It ties them after loading both copies."""
+    pairs = getattr(module, "all_tied_weights_keys", None) or {}
+    return [
+        name
+        for name, source in pairs.items()
+        if source not in pairs and weights.get(name) == weights.get(source)
+    ]
+
+
+def describe_peft(model: LiveModel) -> PeftModel | None:
+    found = model.trained_module(
+        lambda module: _is_peft_model(module) or bool(vars(module).get("peft_config"))
+    )
+    if found is None:
+        return None
+    is_injected = not _is_peft_model(found.module)
+    base = found.module if is_injected else found.module.get_base_model()
+    adapters = {name: _adapter_config(config, base) for name, config in found.module.peft_config.items()}
+    embeddings = [base.get_input_embeddings(), base.get_output_embeddings()] if _is_resized(base) else []
+    resized = tuple(
+        layer.prefix.removeprefix(found.prefix) for layer in model.modules(embeddings.__contains__)
+    )
+    base_weights = [
+        name
+        for name, weight in model.weights_under(found.prefix).items()
+        if weight.is_trained or name.endswith(RUNNING_STATISTICS) or name.startswith(resized)
+        if adapter_of(name, adapters) is None
+    ]
+    return PeftModel(adapters, found.prefix, is_injected, base_weights)
+
+
+def _adapter_config(config: Any, base: Any) -> dict[str, Any]:
+    values: dict[str, Any] = json.loads(json.dumps(config.to_dict(), default=sorted))  # it has sets
+    if values.get("base_model_name_or_path") is None:
+        values["base_model_name_or_path"] = vars(base).get("name_or_path") or None
+    if values.get("task_type") is None:  # AutoPeftModel then needs the class
+        kind = _class_of(base)
+        values["auto_mapping"] = {"base_model_class": kind.__name__, "parent_library": kind.__module__}
+    return values
+
+
+def _is_resized(base: Any) -> bool:
+    """Return whether the vocabulary differs from that of the base model's local or cached files."""
+    if not (_is_transformers_model(base) and base.name_or_path):
+        return False
+    with suppress(OSError, ValueError, TypeError):  # there is no such file
+        path = Path(base.name_or_path, "config.json")
+        if not path.exists():
+            path = Path(sys.modules["huggingface_hub"].try_to_load_from_cache(base.name_or_path, path.name))
+        stored = json.loads(path.read_bytes())
+        size = getattr(base.config.get_text_config(), "vocab_size", None)
+        return bool((stored.get("text_config") or stored).get("vocab_size", size) != size)
+    return False
+
+
+def _class_of(module: Any) -> type:
+    """Return a module's class, without the subclass that FSDP2 has given it."""
+    return next(kind for kind in type(module).__mro__ if not kind.__module__.startswith("torch.distributed"))
+
+
+def _is_transformers_model(module: Any) -> bool:
+    return is_instance(module, "transformers.modeling_utils", "PreTrainedModel")
+
+
+def _is_peft_model(module: Any) -> bool:
+    return is_instance(module, "peft.peft_model", "PeftModel")
