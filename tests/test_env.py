@@ -186,6 +186,7 @@ def test_every_trainer_environment_variable_is_parsed_into_its_settings_field() 
         seed_micro_batches=True,
         checkpoint_every=timedelta(seconds=90),
         keep_checkpoints=2,
+        keep_every=500,
         replica_id="replica-3",
         replica_group_id=3,
         num_replica_groups=4,

@@ -1,4 +1,4 @@
-"""Makes the script join the job (``--auto-prepare``), and warns if the launch lacks an option that it needs."""
+"""Makes the script join the job (``--auto-prepare``), and warns if the launch lacks a needed option."""
 
 from __future__ import annotations
 

@@ -227,13 +227,15 @@ class LaunchRecord(Struct):
     """Why the launch failed before it could start any workers."""
     earlier_launches_s: Time = 0.0
     """The sum of ``productive_s`` over the job's earlier launches."""
+    is_rewound: bool = False
+    """Whether the user has gone back to an earlier checkpoint after this launch."""
 
     @property
     def interrupted_step(self) -> int | None:
         """The next launch's ``previous_step``."""
         if self.start_error:
             return self.previous_step
-        return 0 if self.outcome == "finished" else self.step
+        return 0 if self.outcome == "finished" and not self.is_rewound else self.step
 
     @property
     def all_incidents(self) -> list[Incident]:

@@ -55,6 +55,17 @@ def write_launch(storage: Storage, name: str, record: LaunchRecord) -> None:
     storage.put(_file(name, record.serial % 2), msgspec.json.encode(record))
 
 
+def mark_rewound(storage: Storage) -> None:
+    """Record that the next launch repeats steps on purpose, back to the last launch that has trained."""
+    for name in reversed(launch_names(storage)):
+        if (record := read_launch(storage, name)) is not None:
+            record.is_rewound = True
+            record.serial += 1
+            write_launch(storage, name, record)
+            if record.first_commit_at is not None:
+                return
+
+
 def page_name(storage: Storage) -> str:
     """Return a name for the page that does not replace the script's own ``report.html``."""
     try:

@@ -123,10 +123,17 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     trained = [record for record in records if record.first_commit_at is not None]
     last_keys = {record.began_at: record.pause.keys for record in stored if record and record.pause}
     for before, after in pairwise(trained):
+        steps = 0 if after.first_step is None else before.step - after.first_step
+        if before.is_rewound and steps > 0:
+            rewind = _rewind_incident(before, after, steps)
+            before.incidents.append(rewind)
+            lost["repeated"] += rewind.lost_s
+            productive_s -= rewind.lost_s
+            steps_lost += steps
+            steps = 0
         if before.outcome == "finished":
             continue
         earlier_s = sum(lost.values())
-        steps = 0 if after.first_step is None else before.step - after.first_step
         # A launch that was killed may have committed steps after its last write, which makes this negative.
         repeated_s = min(steps * before.step_s, before.productive_s)
         gap_s = (after.first_commit_at or 0.0) - (before.accounted_at or 0.0)
@@ -215,6 +222,25 @@ def _charge_unsaved_steps(last: LaunchRecord) -> int:
     if last.incidents and (ending := last.incidents[-1]).back_s is None:
         last.incidents[-1] = replace(ending, steps_lost=ending.steps_lost + steps)
     return steps
+
+
+def _rewind_incident(before: LaunchRecord, after: LaunchRecord, steps: int) -> Incident:
+    """Describe the steps that a rewind has abandoned, which may span several launches."""
+    lost_s = min(steps * (before.step_s or after.step_s), before.earlier_launches_s + before.productive_s)
+    return Incident(
+        f"{before.feeds[-1]}/rewind",
+        "departure",
+        before.updated_at,
+        before.step,
+        replica="",
+        hosts=(),
+        cause=f"rewound to step {after.first_step}",
+        back_s=max(0.0, (after.first_commit_at or 0.0) - before.updated_at),
+        back_step=before.step - steps + 1,
+        steps_lost=steps,
+        lost_s=lost_s,
+        share_s=lost_s,
+    )
 
 
 def _charge_relaunch(

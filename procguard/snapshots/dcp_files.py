@@ -44,18 +44,9 @@ class ChunkLocation(NamedTuple):
 
 def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> ChunkLocation:
     """Append a chunk to ``file`` as a ``torch.save`` archive. ``pieces`` yields its raw bytes."""
-    storage = _Opcodes(
-        _emit(("storage", _global("torch.storage", "UntypedStorage"), "0", "cpu", chunk.length))
-        + pickle.BINPERSID
-    )
-    strides = tuple(prod(chunk.sizes[index + 1 :]) for index in range(len(chunk.sizes)))
-    hooks = _call("collections", "OrderedDict")
-    dtype = _global("torch", chunk.dtype)
-    tensor = _call(
-        "torch._utils", "_rebuild_tensor_v3", storage, 0, chunk.sizes, strides, False, hooks, dtype
-    )
+    tensor = pickled_tensor("0", chunk.dtype, chunk.sizes, chunk.length)
     first = file.tell()
-    with _archive(file, _pickled(tensor)) as archive:
+    with new_archive(file, _pickled(tensor)) as archive:
         entry = zipfile.ZipInfo("archive/data/0")
         entry.file_size = chunk.length  # lets zipfile switch to ZIP64 for large tensors
         with archive.open(entry, "w") as data:
@@ -63,6 +54,31 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
             for piece in pieces:
                 data.write(piece)
     return ChunkLocation(start, entry.CRC, (first, file.tell() - first))
+
+
+def pickled_tensor(storage_name: str, dtype: str, shape: tuple[int, ...], length: int) -> _Opcodes:
+    """Return the stand-in for a tensor whose ``length`` bytes are the archive's ``data/STORAGE_NAME``."""
+    reference = ("storage", _global("torch.storage", "UntypedStorage"), storage_name, "cpu", length)
+    storage = _Opcodes(_emit(reference) + pickle.BINPERSID)
+    strides = tuple(prod(shape[index + 1 :]) for index in range(len(shape)))
+    hooks = _call("collections", "OrderedDict")
+    return _call(
+        "torch._utils",
+        "_rebuild_tensor_v3",
+        storage,
+        0,
+        shape,
+        strides,
+        False,
+        hooks,
+        _global("torch", dtype),
+    )
+
+
+def pickled_dict(entries: dict[str, Any], base: bytes | None) -> bytes:
+    """Pickle plain values and results of ``pickled_tensor``, as an update of the pickled dict ``base``."""
+    start = _HEADER + pickle.EMPTY_DICT if base is None else base.removesuffix(pickle.STOP)
+    return start + pickle.MARK + _items(entries) + pickle.SETITEMS + pickle.STOP
 
 
 def write_metadata(
@@ -134,7 +150,7 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
             elif isinstance(value, TensorNode):
                 aliases[key] = value
             else:
-                _archive(record := io.BytesIO(), pickle.dumps(value, _PROTOCOL)).close()
+                new_archive(record := io.BytesIO(), pickle.dumps(value, _PROTOCOL)).close()
                 yield NON_TENSOR_FILE, record.getvalue()
                 yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (position, record.tell()))
                 position += record.tell()
@@ -190,7 +206,8 @@ class _Appender:
         """Do nothing. The code that opened the file flushes it."""
 
 
-def _archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:
+def new_archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:
+    """Begin a ``torch.save`` archive, to which the caller adds the storages that ``pickled`` names."""
     stream: Any = _Appender(file)
     archive = zipfile.ZipFile(stream, "w")
     for name, content in (("data.pkl", pickled), ("byteorder", b"little"), ("version", b"3\n")):
@@ -264,10 +281,11 @@ def _emit(value: Any) -> bytes:
         return value.code
     if isinstance(value, tuple):
         return pickle.MARK + b"".join(map(_emit, value)) + pickle.TUPLE
+    # ``torch.load(weights_only=True)`` rejects the shorter opcodes LIST and DICT.
     if isinstance(value, list):
-        return pickle.MARK + b"".join(map(_emit, value)) + pickle.LIST
+        return pickle.EMPTY_LIST + pickle.MARK + b"".join(map(_emit, value)) + pickle.APPENDS
     if isinstance(value, dict):
-        return pickle.MARK + _items(value) + pickle.DICT
+        return pickle.EMPTY_DICT + pickle.MARK + _items(value) + pickle.SETITEMS
     return pickle.dumps(value, _PROTOCOL)[2:-1]  # strip the PROTO header and the STOP opcode
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -38,6 +38,8 @@ class Summary(NamedTuple):
     """Whether a parameter or buffer of the model holds NaN or an infinity."""
     lacks_dcp_metadata: bool = False
     """Whether ``dcp.load`` needs ``procguard checkpoints complete`` first."""
+    milestone: bool = False
+    """Whether ``keep_every`` keeps it permanently."""
 
 
 class _OneCheckpoint(CheckpointDirectory):
@@ -74,7 +76,7 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
             sum(entry.size for entry in directory.storage.entries(place)),
         )
         finished = has_finished(directory, step) or (False if directory.can_record_end(step) else None)
-        non_finite = bool(directory.merits(step).non_finite)
+        merits = directory.merits(step)
         return Summary(
             step,
             str(directory.path / place),
@@ -82,8 +84,9 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
             size,
             finished,
             None,
-            non_finite,
+            bool(merits.non_finite),
             directory.lacks_dcp_files(step),
+            merits.is_milestone,
         )
     except (ProcGuardError, OSError) as error:
         return Summary(step, str(directory.dir_of(step)), None, None, False, str(error))
@@ -100,21 +103,41 @@ class StoredCheckpoint:
         self._files: dict[str, ReadInto] = {}
         self._stack = ExitStack()
         self._buffer = memoryview(bytearray(PIECE_BYTES))
+        self._verified: set[tuple[int, Chunk]] = set()
+
+    def hold_files(self, chunks: Iterable[tuple[int, Chunk]]) -> None:
+        """Open the files of these chunks now. On a file system, a running job may then delete them."""
+        names = {dcp_files.data_file(rank, chunk.file) for rank, chunk in chunks}
+        for name in sorted(names)[:OPEN_FILES_MAX]:
+            self._open(name)
 
     def read(self, rank: int, chunk: Chunk) -> Iterator[memoryview]:
         """Yield a chunk's bytes, each piece valid until the next, and then verify their checksum."""
         name = dcp_files.data_file(rank, chunk.file)
-        done = 0
         crc32 = 0
-        read_into = self._open(name)
-        while done < chunk.length:
-            if not (count := read_into(self._buffer[: chunk.length - done], chunk.start + done)):
-                raise Damaged(f"{name} is truncated")
-            done = done + count
-            crc32 = zlib.crc32(self._buffer[:count], crc32)
-            yield self._buffer[:count]
+        for piece in self._pieces(name, chunk.start, chunk.start + chunk.length):
+            crc32 = zlib.crc32(piece, crc32)
+            yield piece
         if crc32 != chunk.crc32:
             raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
+
+    def read_range(self, rank: int, chunk: Chunk, start: int, end: int) -> Iterator[memoryview]:
+        """Yield some of a chunk's bytes. The first call for a chunk verifies all of it."""
+        if end - start == chunk.length:
+            return self.read(rank, chunk)
+        if (rank, chunk) not in self._verified:
+            for _ in self.read(rank, chunk):
+                pass
+            self._verified.add((rank, chunk))
+        return self._pieces(dcp_files.data_file(rank, chunk.file), chunk.start + start, chunk.start + end)
+
+    def _pieces(self, name: str, position: int, end: int) -> Iterator[memoryview]:
+        read_into = self._open(name)
+        while position < end:
+            if not (count := read_into(self._buffer[: end - position], position)):
+                raise Damaged(f"{name} is truncated")
+            position += count
+            yield self._buffer[:count]
 
     def verify(self, on_progress: OnProgress) -> None:
         """Check all checksums, and that the files that only ``dcp.load`` reads are present or deferred."""

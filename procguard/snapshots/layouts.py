@@ -156,6 +156,11 @@ class RenameLayout:
         with suppress(FileNotFoundError):  # another replica has already renamed it
             place.rename(place.with_name(f"{place.name}.{reason}-{uuid4().hex[:8]}"))
 
+    def move_staged(self, name: str, target: str) -> None:
+        """Move an entry of ``STAGING`` into the directory ``target``."""
+        (self._path / target).mkdir(exist_ok=True)
+        (self._staging / name).rename(self._path / target / name)
+
     def delete(self, step: int) -> None:
         self._remove(self._path / self.entry_of(step), step)
 
@@ -264,6 +269,10 @@ class CommitLayout:
             content = self._storage.read(name, _COMMIT_BYTES_MAX)
             self._storage.put(f"{name}.{reason}-{uuid4().hex[:8]}", content)
             self._storage.delete(name)
+
+    def move_staged(self, name: str, target: str) -> None:
+        self._storage.put(f"{target}/{name}", b"")  # only its name leads to the files
+        self._storage.delete(f"{STAGING}/{name}")
 
     def delete(self, step: int) -> None:
         with suppress(FileNotFoundError, Damaged):

@@ -57,7 +57,7 @@ def is_milestone(step: int, every: int, steps: Iterable[int], merits: Callable[[
 def is_timed_milestone(
     now: float, every_s: float, steps: Iterable[int], merits: Callable[[int], Merits]
 ) -> bool:
-    """Whether a checkpoint is the first since the Unix time passed a multiple of ``every_s``, unless that is 0.
+    """Whether a checkpoint is the first since the Unix time passed a multiple of ``every_s`` (0: never).
 
     Fixed periods do not drift, and need no timer that outlives a restart. ``steps`` are in descending order.
     """

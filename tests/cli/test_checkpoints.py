@@ -15,12 +15,13 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from procguard.cli import checkpoints
+from procguard.cli.checkpoints import common
 from procguard.errors import UsageError
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Part
+from procguard.snapshots.inspection import StoredCheckpoint
 from procguard.snapshots.storage.locations import locate
 from tests.snapshots.conftest import (  # noqa: F401  # fixtures
     azure_url,
@@ -198,7 +199,7 @@ def test_a_renamed_copy_of_one_checkpoint_can_be_used(tmp_path, monkeypatch):
 
 
 def test_progress_goes_to_stderr(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoints, "LOG_PROGRESS_S", 0)
+    monkeypatch.setattr(common, "LOG_PROGRESS_S", 0)
     save(tmp_path, 1)
     for words in (["verify", tmp_path], ["export", tmp_path, tmp_path / "out"]):
         assert "step 1: 100%" in run(*words).stderr
@@ -219,3 +220,26 @@ def test_bad_arguments_are_named(tmp_path):
         (["export", tmp_path, tmp_path / "out"], 1, "complex32"),
     ]:
         assert expected in run(*words, code=code).output
+
+
+def test_an_export_takes_the_next_checkpoint_if_the_job_deletes_the_newest(tmp_path, monkeypatch):
+    directory = save(tmp_path, 1)
+
+    def advance(*_):
+        save(tmp_path, 2)
+        shutil.rmtree(directory.dir_of(1), ignore_errors=True)
+
+    monkeypatch.setattr(StoredCheckpoint, "hold_files", advance)
+    assert "Exported step 2" in run("export", tmp_path, tmp_path / "model.safetensors").output
+
+
+def test_an_earlier_releases_checkpoint_gets_its_hyperparameters_from_a_file(tmp_path):
+    torch = pytest.importorskip("torch")
+    save(tmp_path, 1)
+    words = "export", tmp_path, tmp_path / "model.ckpt", "--format=lightning"
+    assert "pass --config with the run's hparams.yaml" in run(*words, code=2).output
+    (tmp_path / "hparams.yaml").write_text("sizes: !!python/tuple [4, 5]")
+    run(*words, "--config", tmp_path / "hparams.yaml")
+    loaded = torch.load(tmp_path / "model.ckpt", weights_only=True)
+    assert loaded["hyper_parameters"] == {"sizes": (4, 5)}
+    assert loaded["state_dict"]["w"].tolist() == (WEIGHT + 1).tolist()

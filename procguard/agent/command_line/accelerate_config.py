@@ -15,7 +15,7 @@ import msgspec
 from procguard.agent.command_line import accelerate_program
 from procguard.agent.command_line.options import CommandLine, with_defaults
 from procguard.agent.command_line.values import RawValue
-from procguard.agent.workers.environment import OMP_THREADS_VARIABLE
+from procguard.agent.workers.environment import OMP_THREADS_VARIABLE, PLAIN_PROCESS_VARIABLE
 from procguard.errors import UsageError
 from procguard.hook.joining import ACCELERATE_CONFIG_VARIABLE
 from procguard.system.decoding import resolved
@@ -30,6 +30,7 @@ class Translation(msgspec.Struct):
     """The result of ``accelerate_program``. The fields after ``variables`` are those of the file."""
 
     error: str = ""
+    is_distributed: bool = True
     variables: dict[str, str] = {}
     num_processes: int | None = 1
     num_machines: Annotated[int, msgspec.Meta(ge=1)] = 1
@@ -53,6 +54,8 @@ def apply(line: CommandLine, environment: Mapping[str, str]) -> tuple[CommandLin
     variables = translation.variables | {ACCELERATE_CONFIG_VARIABLE: path}
     if line.options["nproc_per_node"] != 1:
         variables.pop(OMP_THREADS_VARIABLE, None)  # Accelerate has chosen it for a single process
+    elif not (translation.is_distributed or line.options["replicas"] or max(line.options["nnodes"]) > 1):
+        variables[PLAIN_PROCESS_VARIABLE] = "1"
     return line, variables
 
 

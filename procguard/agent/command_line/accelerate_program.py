@@ -32,7 +32,7 @@ def translate(path: str) -> dict[str, Any]:
     if deepspeed_file.endswith(".json") and not os.path.isfile(deepspeed_file):
         raise ValueError(f"its deepspeed_config_file {deepspeed_file!r} does not exist")
     if config.distributed_type == "NO":  # Accelerate then starts one process, whatever the file specifies
-        return {"variables": variables}
+        return {"variables": variables, "is_distributed": False}
     return {
         "variables": variables,
         "num_processes": config.num_processes,

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import cache
+from uuid import uuid4
 
 from procguard.snapshots import retention
 from procguard.snapshots.directory.reading import DirectoryReader
-from procguard.snapshots.layouts import CommitLayout
+from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout
 from procguard.snapshots.outlier_runs import latest_run
 
 _log = logging.getLogger(__name__)
@@ -16,6 +17,18 @@ _log = logging.getLogger(__name__)
 
 class PruningDirectory(DirectoryReader):
     """The operations of ``CheckpointDirectory`` that remove checkpoints."""
+
+    def set_aside(self, step: int, reason: str) -> None:
+        """Rename a checkpoint to ``*.REASON-*``, which no job reads or deletes."""
+        self._layout.set_aside(step, reason)
+        self._milestones.pop(step, None)
+
+    def set_aside_staged(self, after_step: int, reason: str) -> None:
+        """Move the staging files of later steps to where no job publishes or deletes them."""
+        target = f"{STAGING}.{reason}-{uuid4().hex[:8]}"
+        for match in filter(None, map(STAGED.fullmatch, self.storage.names(STAGING))):
+            if int(match[1]) > after_step:
+                self._layout.move_staged(match[0], target)
 
     def mark_damaged(self, step: int) -> None:
         """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""

@@ -208,8 +208,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         """Handle checkpoints of this step or later ones that ``job`` did not write."""
         if step in steps:
             _log.warning("Renaming %s to *.replaced-*, because this job did not write it", self.dir_of(step))
-            self._layout.set_aside(step, "replaced")
-            self._milestones.pop(step, None)
+            self.set_aside(step, "replaced")
         if steps[0] > step and steps[0] != self._reported_step:
             self._reported_step = steps[0]
             _log.warning(

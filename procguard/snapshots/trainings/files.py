@@ -6,7 +6,8 @@ import re
 
 import msgspec
 
-from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.snapshots.layouts import STAGING
+from procguard.snapshots.storage.locations import Location, canonical, locate, storage_at
 from procguard.snapshots.trainings.identity import Identity
 from procguard.system.decoding import resolved
 
@@ -17,6 +18,16 @@ _NAME = re.compile(r"training-([1-9][0-9]{0,8})")
 
 def directory_of(job: Location, number: int) -> Location:
     return job if number == 1 else job / f"training-{number}"
+
+
+def job_of(training: Location) -> tuple[Location, int]:
+    """Return the directory of a training's job, and its number there. Raises ``OSError``."""
+    parent, _, name = canonical(training).rpartition("/")
+    if (match := _NAME.fullmatch(name)) and int(match[1]) > 1 and not parent.endswith(":/"):
+        job = locate(parent or "/")
+        if {IDENTITY_FILE, STAGING} & {*storage_at(job).names()}:  # a user may give whole jobs such names
+            return job, int(match[1])
+    return training, 1
 
 
 def training_numbers(job: Location) -> list[int]:

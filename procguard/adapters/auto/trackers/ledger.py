@@ -17,6 +17,7 @@ from procguard.adapters.auto.trackers.journal import Journal
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.directory.rewinding import latest_rewind
 from procguard.snapshots.format import ONE_REPLICA, Job
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.storage.locations import Location, canonical, storage_at
@@ -38,6 +39,8 @@ class _Content(msgspec.Struct):
     """For each history, how many entries it had when the user last went back. None means all of them."""
     directory: str = ""
     """Where the job was when it wrote this. Release c66d7425 did not record that."""
+    rewind: str = ""
+    """The job's latest rewind when it wrote this."""
 
 
 class Ledger:
@@ -57,13 +60,18 @@ class Ledger:
         self._counts = Counter[str]()
         self._is_writable = True
         self.closed: set[str] = set()
+        rewind = ""
         with tolerating_errors(str(directory / self._name)), suppress(FileNotFoundError):
+            rewind = latest_rewind(self._storage)
             content = self._storage.read(self._name, BYTES_MAX)
             self._content = msgspec.json.decode(content, type=resolved(_Content))
             if self._is_copy():
                 self._content = _Content()
             elif not TrainerSettings.read().restart_count:
                 self._check_relaunch()
+        if self._content.rewind != rewind:
+            self._content.rewind = rewind
+            self._content.abandoned = dict.fromkeys(self._content.abandoned)
         self._content.directory = canonical(directory)
         self.was_unfinished = self._content.is_unfinished
 

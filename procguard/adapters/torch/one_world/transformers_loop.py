@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, TypedDict
 
+from procguard.adapters.auto.companion_files import keep_companion_files
 from procguard.adapters.auto.mode import Training
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.model.optimizer_state import optimizers_in
@@ -30,7 +31,7 @@ from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.job import Part, ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
-from procguard.client.progress import report_progress
+from procguard.client.progress import pause_progress, report_progress
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.state_keys import LOOP_PART
 from procguard.system.logs import once_per_console
@@ -222,6 +223,8 @@ class Loop:
             script_model=self._script_model,
             schedules=Schedules([self._roots()["scheduler"]], length=str(self._max_steps)),
         )
+        with pause_progress("checkpoint"):
+            keep_companion_files(trainer, self._training.directory)
         self._step = trainer.state.global_step
         return trainer.control
 

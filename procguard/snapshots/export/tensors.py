@@ -1,0 +1,109 @@
+"""Assembles whole tensors, in row-major order, from the chunks that the ranks have written."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import product
+from math import prod
+from typing import NamedTuple
+
+from procguard.errors import CheckpointError
+from procguard.snapshots.format import Chunk, Damaged
+from procguard.snapshots.inspection import StoredCheckpoint
+
+DTYPES = {
+    "bool": ("BOOL", 1),
+    "uint8": ("U8", 1),
+    "int8": ("I8", 1),
+    "float8_e4m3fn": ("F8_E4M3", 1),
+    "float8_e4m3fnuz": ("F8_E4M3FNUZ", 1),
+    "float8_e5m2": ("F8_E5M2", 1),
+    "float8_e5m2fnuz": ("F8_E5M2FNUZ", 1),
+    "float8_e8m0fnu": ("F8_E8M0", 1),
+    "uint16": ("U16", 2),
+    "int16": ("I16", 2),
+    "float16": ("F16", 2),
+    "bfloat16": ("BF16", 2),
+    "uint32": ("U32", 4),
+    "int32": ("I32", 4),
+    "float32": ("F32", 4),
+    "uint64": ("U64", 8),
+    "int64": ("I64", 8),
+    "float64": ("F64", 8),
+    "complex64": ("C64", 8),
+}
+"""The name in safetensors and the size in bytes of each PyTorch dtype."""
+
+
+class Tensor(NamedTuple):
+    name: str
+    dtype: str
+    shape: list[int]
+    chunks: list[tuple[int, Chunk]]
+    """Each with the rank that has written it."""
+    flat_start: int | None = None
+    """If set, the chunks are an engine's consecutive flat shards, and the tensor begins at this element."""
+
+    @property
+    def item_bytes(self) -> int:
+        if self.dtype not in DTYPES:
+            raise CheckpointError(
+                f"{self.name!r} has dtype {self.dtype!r}, which safetensors cannot hold; read the "
+                "checkpoint with torch.distributed.checkpoint instead"
+            )
+        return DTYPES[self.dtype][1]
+
+    @property
+    def length(self) -> int:
+        return prod(self.shape) * self.item_bytes
+
+    @property
+    def content(self) -> object:
+        return (
+            self.dtype,
+            self.shape,
+            self.flat_start,
+            sorted((chunk.offsets, chunk.crc32) for _, chunk in self.chunks),
+        )
+
+
+Reader = Callable[[Tensor], Iterator[memoryview]]
+
+
+def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memoryview]:
+    """Yield a tensor's bytes, each piece valid until the next. Raises ``Damaged`` for a wrong checksum."""
+    if any(chunk.length != prod(chunk.sizes) * tensor.item_bytes for _, chunk in tensor.chunks):
+        raise Damaged(f"part of {tensor.name!r} is missing")
+    if tensor.flat_start is not None:
+        yield from _read_flat(checkpoint, tensor, tensor.flat_start * tensor.item_bytes)
+        return
+    chunks = sorted(tensor.chunks, key=lambda held: held[1].offsets)
+    if all(list(chunk.sizes[1:]) == tensor.shape[1:] for _, chunk in chunks):
+        for rank, chunk in chunks:
+            yield from checkpoint.read(rank, chunk)
+        return
+    whole = memoryview(bytearray(tensor.length))
+    for rank, chunk in chunks:
+        content = memoryview(b"".join(map(bytes, checkpoint.read(rank, chunk))))
+        for index, (start, length) in enumerate(_runs(chunk, tensor.shape, tensor.item_bytes)):
+            whole[start : start + length] = content[index * length : (index + 1) * length]
+    yield whole
+
+
+def _read_flat(checkpoint: StoredCheckpoint, tensor: Tensor, offset: int) -> Iterator[memoryview]:
+    for rank, chunk in tensor.chunks:
+        start = max(0, offset)
+        end = min(chunk.length, offset + tensor.length)
+        if start < end:
+            yield from checkpoint.read_range(rank, chunk, start, end)
+        offset -= chunk.length
+
+
+def _runs(chunk: Chunk, shape: list[int], item_bytes: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and length, in the whole tensor, of each contiguous run of a chunk's bytes."""
+    strides = [item_bytes * prod(shape[index + 1 :]) for index in range(len(shape))]
+    last = max((index for index, size in enumerate(chunk.sizes) if size != shape[index]), default=0)
+    first = sum(offset * stride for offset, stride in zip(chunk.offsets, strides, strict=True))
+    steps = (range(0, chunk.sizes[index] * strides[index], strides[index]) for index in range(last))
+    for distances in product(*steps):
+        yield first + sum(distances), chunk.sizes[last] * strides[last]
