@@ -74,6 +74,7 @@ spec:
             - --replicas=3
             - --nnodes=3 # a multiple of --replicas; add --nproc-per-node=gpu for pods with several GPUs
             - --checkpoint-dir=/checkpoints/digits
+            - --keep-every=6h # milestones for `procguard checkpoints rewind`, if ProcGuard writes the checkpoints
             - --shutdown-timeout=110
             - --module
             - procguard.demo.train_digits # your own: /app/train.py, without --module

@@ -35,10 +35,12 @@
 # --replicas, --nnodes  Make each node a replica, except for the spares, which wait to replace lost nodes.
 # --checkpoint-dir      Where the nodes find each other, and where train.py saves. One node hosts the lighthouse,
 #                       and any client that reaches its ports can join the job. See docs/deployment/slurm.md for keys.
+# --keep-every          Keep milestones, to which `procguard checkpoints rewind` can go back.
 nodes=$((SLURM_NTASKS - ${SPARES:-0}))
 rm -f stopped finished
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --output=%x-%j-%t.log --open-mode=append \
-    procguard-run --from-slurm --replicas "$nodes" --nnodes "$nodes" --checkpoint-dir checkpoints train.py "$@" &
+    procguard-run --from-slurm --replicas "$nodes" --nnodes "$nodes" --checkpoint-dir checkpoints --keep-every 6h \
+    train.py "$@" &
 step=$!
 
 # srun would wait indefinitely for a node whose slurmstepd was killed, so kill it 1 to 2 minutes after training ends.

@@ -40,7 +40,9 @@ SECRETS = {"procguard-lighthouse/token": "0123456789abcdef"}
 ALL = [manifest for documents in manifests().values() for manifest in documents]
 CONTAINERS = containers()
 TRAINERS = [container for name, container in CONTAINERS.items() if name != "lighthouse.yaml"]
-WITH_KEYS = [container for name, container in CONTAINERS.items() if name != "job.yaml"]
+WITH_KEYS = [
+    container for name, container in CONTAINERS.items() if name not in ("job.yaml", "one-world.yaml")
+]
 JOBS = [job for manifest in ALL for job in jobs(manifest)]
 
 
@@ -107,6 +109,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
     settings = TrainerSettings.read(environment)
     program, *arguments = container.command(environment)
     assert program == "procguard-run"
+    arguments = [word.replace("=gpu", "=1") for word in arguments]  # this machine may have none
     line = parse(arguments, environment)
     config = _launch_config(line, environment)
     assert config.shutdown_timeout < container.pod["terminationGracePeriodSeconds"]
@@ -117,7 +120,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
         assert found.port == settings_of_lighthouse().port
 
 
-@pytest.mark.parametrize("job", JOBS, ids=["Job with keys", "Job", "JobSet"])
+@pytest.mark.parametrize("job", JOBS, ids=["Job with keys", "Job", "JobSet", "one world"])
 def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_retryable_exits(
     job: Manifest,
 ) -> None:
@@ -191,6 +194,7 @@ def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them
 @pytest.mark.parametrize(
     ("file", "uid"),
     [
+        ("one-world.yaml", "uid-of-the-job"),
         ("job.yaml", "uid-of-the-job"),
         ("job-with-keys.yaml", "uid-of-the-job"),
         ("jobset.yaml", "uid-of-the-jobset"),

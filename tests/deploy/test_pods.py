@@ -215,3 +215,32 @@ def test_all_pods_succeed_only_if_the_final_save_did_and_a_late_pod_does_not_tra
     if save != "crashes":
         assert late.exit_code() == (0 if save == "succeeds" else 93), late.log
     assert "started" not in late.log
+
+
+@pytest.mark.release
+def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_path):
+    pytest.importorskip("torch")
+    container = containers()["one-world.yaml"]
+    replaced = {"=gpu": "=1", "--auto-prepare": "--module", "/app/train.py": "tests.interop.loop_script"}
+    with ExitStack() as stack:
+
+        def start(name):
+            environment = container.environment({"batch.kubernetes.io/controller-uid": "uid"}, {})
+            pod = Pod(container, tmp_path / name, environment, replaced, {"/checkpoints": tmp_path})
+            stack.callback(pod.close)
+            return pod
+
+        def training_pods():
+            return [pod for pod in pods if "trains from step" in pod.log]
+
+        pods = [start(name) for name in "abc"]
+        until(lambda: len(training_pods()) == 2, lambda: pods[0].log, LONG_DEADLINE_S)
+        deleted, survivor = training_pods()
+        (spare,) = set(pods) - {deleted, survivor}
+        assert deleted.terminate() == 143
+        until(lambda: spare in training_pods(), lambda: survivor.log + spare.log, LONG_DEADLINE_S)
+        assert "from step 0" not in spare.log
+        (tmp_path / "train/finish").touch()
+        assert [survivor.exit_code(), spare.exit_code()] == [0, 0]
+        late = start("late")
+        assert late.exit_code() == 0 and "Resuming" not in late.log, late.log

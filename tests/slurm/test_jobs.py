@@ -251,3 +251,27 @@ def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a
     job.signal("USR1")
     job.until(lambda: len(job.log_matches(f".*{ENDS}")) >= 3, "all replicas stop")
     assert len({(step, weights) for _, step, _, weights in job.log_matches(f".*{ENDS}")[:3]}) == 1
+
+
+@pytest.mark.release
+def test_one_world_is_requeued_after_a_preemption_and_finishes_on_its_spare(
+    submit: Submit, directory: Path
+) -> None:
+    job = submit("one-world.sbatch", "--module", "tests.interop.loop_script")
+
+    def first_step_of(attempt: int) -> int:
+        pattern = r"rank 1 trains from step (\d+)"
+        job.until(lambda: len(job.log_matches(pattern)) > attempt, "the job trains", LONG_DEADLINE_S)
+        return int(job.log_matches(pattern)[attempt])
+
+    assert first_step_of(0) == 0
+    job.signal("USR1")
+    job.wait_for_requeue()
+    assert first_step_of(1) > 0
+    line = f"rank 1 trains from step {first_step_of(1)}"
+    task = next(task for task in range(3) if line in (directory / f"train-{job.id}-{task}.log").read_text())
+    job.process(task, "procguard-run").kill()
+    assert first_step_of(2) >= first_step_of(1)
+    (directory / "checkpoints/finish").touch()
+    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends", LONG_DEADLINE_S)
+    assert job.shown("Restarts") == "1"
