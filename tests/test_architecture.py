@@ -62,7 +62,10 @@ PURE = {
     "lighthouse.incidents.feed_events",
     "agent.checks.rules",
     "agent.group.machine",
+    "agent.group.messages",
+    "agent.group.restart_budget",
     "agent.discovery.hosting",
+    "agent.discovery.hosting_types",
     "report.console.events",
     "report.console.replicas",
     "report.console.wording",
@@ -153,6 +156,8 @@ PURE = {
     "lighthouse.quorum.requests",
     "lighthouse.recovery",
     "lighthouse.rendezvous.formation",
+    "lighthouse.rendezvous.node_state",
+    "lighthouse.rendezvous.offers",
     "lighthouse.rendezvous.replacement",
     "lighthouse.rendezvous.requests",
     "lighthouse.rendezvous.run",
@@ -451,7 +456,7 @@ def test_no_directory_has_more_than_25_modules():
     assert [directory for directory, count in counts.items() if count > 25] == []
 
 
-@pytest.mark.parametrize("package", ["procguard", "sim"])
+@pytest.mark.parametrize("package", ["procguard", "stress/sim"])
 def test_no_modules_import_each_other_in_a_cycle_even_for_type_checking(package):
     graph = {}
     for path in (REPOSITORY / package).rglob("*.py"):
