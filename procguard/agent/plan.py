@@ -92,6 +92,8 @@ class JobPlan(LaunchConfig):
     """Whether the recovery policy may exceed ``stalled_restarts``, because the user has not set it."""
     script: tuple[str, ...] = ()
     """The script and its arguments, as the user gave them. Empty in a launch from Python."""
+    forwards_preemption: bool = False
+    """Whether ``forward_signals`` is the scheduler's request to stop, which also stops an idle node."""
 
     replicas: int = 0
     """0 without ``--replicas``. The job is then one group, and the remaining fields are unused."""

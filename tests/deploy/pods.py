@@ -94,10 +94,10 @@ class Pod:
         ]
         return pid
 
-    def terminate(self) -> int:
+    def terminate(self, grace_s: float = DEADLINE_S) -> int:
         """Send SIGTERM to PID 1, as the kubelet does, and return the exit code."""
         os.kill(self.first_process, signal.SIGTERM)
-        return self.exit_code()
+        return self._process.wait(grace_s)
 
     def exit_code(self) -> int:
         return self._process.wait(DEADLINE_S)

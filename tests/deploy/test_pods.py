@@ -237,7 +237,7 @@ def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_pa
         until(lambda: len(training_pods()) == 2, lambda: pods[0].log, LONG_DEADLINE_S)
         deleted, survivor = training_pods()
         (spare,) = set(pods) - {deleted, survivor}
-        assert deleted.terminate() == 143
+        assert deleted.terminate(container.pod["terminationGracePeriodSeconds"]) == 143
         until(lambda: spare in training_pods(), lambda: survivor.log + spare.log, LONG_DEADLINE_S)
         assert "from step 0" not in spare.log
         (tmp_path / "train/finish").touch()

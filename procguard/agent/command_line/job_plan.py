@@ -10,6 +10,7 @@ from math import inf
 from uuid import uuid4
 
 from procguard.agent.command_line.options import CommandLine
+from procguard.agent.command_line.slurm import FORWARDED_PREEMPTION
 from procguard.agent.launch import plan_of
 from procguard.agent.plan import MAX_RESTARTS, JobPlan, LaunchConfig, place_groups
 from procguard.agent.workers import devices, torch_plugins
@@ -28,6 +29,8 @@ def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
         plan,
         script=(line.script, *line.arguments),
         has_default_stalled_restarts="stalled_restarts" not in line.given,
+        forwards_preemption=not line.options["replicas"]
+        and line.raw_values.get("forward_signals") == FORWARDED_PREEMPTION,
     )
     if (line.options["replicas"] or plan.checkpoint_dir) and "max_restarts" not in line.given:
         plan = replace(plan, max_restarts=MAX_RESTARTS, resets_restarts=True)

@@ -33,6 +33,7 @@ PREEMPTION_SIGNAL = "USR1"
 COMMAND_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
+FORWARDED_PREEMPTION = RawValue("--from-slurm", PREEMPTION_SIGNAL)
 FIRST_PORT = 15_000
 PORTS_PER_JOB = 20
 NUM_PORT_RANGES = 700
@@ -74,7 +75,7 @@ def defaults(
         "rdzv_id": RawValue(
             "SLURM_JOB_ID", f"slurm-{job}.{step}" + ("" if restarts == "0" else f"-{restarts}")
         ),
-        "forward_signals": RawValue("--from-slurm", PREEMPTION_SIGNAL),
+        "forward_signals": FORWARDED_PREEMPTION,
     }
     _, most = options["nnodes"] if "nnodes" in given else (tasks, tasks)
     if (

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import signal
 import time
 from dataclasses import replace
 from math import inf
@@ -367,7 +368,12 @@ class GroupLoop:
 
         Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``.
         """
-        if number in self._forwarded_signals and not is_stop:
+        if self._plan.forwards_preemption and self._machine.phase in (Phase.JOINING, Phase.PAUSED):
+            # A spare has no workers to stop it, and would keep the allocation from being requeued.
+            self._inbox.put(
+                messages.Signaled(signal.SIGTERM if number in self._forwarded_signals else number)
+            )
+        elif number in self._forwarded_signals and not is_stop:
             self._runner.workers.signal(number)
         else:
             self._inbox.put(messages.Signaled(number))
