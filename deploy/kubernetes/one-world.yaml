@@ -31,8 +31,13 @@ metadata:
   name: train
 spec:
   completionMode: Indexed # required by backoffLimitPerIndex
-  completions: 3 # all must succeed: with a successPolicy, the first to exit would end the one that saves the model
+  completions: 3
   parallelism: 3 # the pods beyond --nnodes wait as spares
+  # A pod exits with 0 only once the workers of all pods have. The Job must not wait for a spare that is still
+  # pending then, because that pod would find no other nodes.
+  successPolicy:
+    rules:
+      - succeededCount: 2 # --nnodes
   backoffLimitPerIndex: 5
   podReplacementPolicy: Failed # required by podFailurePolicy
   podFailurePolicy: # the first rule that fits counts; any other failure is one of the five
@@ -79,7 +84,7 @@ spec:
             - --auto-prepare # remove this if the script has a Checkpointer
             - /app/train.py
           env:
-            - name: PROCGUARD_LAUNCH_ID # a late replacement does not train again, but a recreated Job does
+            - name: PROCGUARD_LAUNCH_ID # keeps the pods of a recreated Job apart from this Job's
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']

@@ -185,7 +185,7 @@ def test_jobs_in_the_jobset_have_the_maximum_backoff_limit() -> None:
 
 
 def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them_may_save_the_model():
-    for job in JOBS:
+    for job in (job for job in JOBS if job != of_kind("Job", "train")["spec"]):
         assert "successPolicy" not in job
         assert job["completions"] == job["parallelism"]
     assert of_kind("JobSet", "digits-groups")["spec"]["successPolicy"]["operator"] == "All"
@@ -218,3 +218,8 @@ def test_the_jobs_pods_meet_on_a_shared_volume_and_accept_connections_only_from_
     assert of_kind("Job", "digits")["spec"]["parallelism"] >= options["nnodes"][1]
     policy, own = of_kind("NetworkPolicy", "digits")["spec"], {"matchLabels": {"job-name": "digits"}}
     assert (policy["podSelector"], policy["ingress"]) == (own, [{"from": [{"podSelector": own}]}])
+
+
+def test_one_world_is_complete_without_its_spares():
+    _, nodes = parse(CONTAINERS["one-world.yaml"].command({})[1:], {}).options["nnodes"]
+    assert of_kind("Job", "train")["spec"]["successPolicy"] == {"rules": [{"succeededCount": nodes}]}

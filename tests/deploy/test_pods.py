@@ -242,5 +242,3 @@ def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_pa
         assert "from step 0" not in spare.log
         (tmp_path / "train/finish").touch()
         assert [survivor.exit_code(), spare.exit_code()] == [0, 0]
-        late = start("late")
-        assert late.exit_code() == 0 and "Resuming" not in late.log, late.log
