@@ -232,6 +232,7 @@ class LiveState:
             keep_every_s=0.0 if isinstance(labels.keep_every, int) else labels.keep_every.total_seconds(),
             sources=sources,
             unverified=unverified,
+            devices=capture.devices,
             content_ids={chunk.key: content_ids[chunk.key] for chunk in chunks if chunk.key in content_ids},
         )
         index = Index(

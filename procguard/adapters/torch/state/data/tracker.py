@@ -25,7 +25,7 @@ from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import objects, rng
-from procguard.adapters.torch.state.attributes import Selector, empty_record
+from procguard.adapters.torch.state.attributes import Selector
 from procguard.adapters.torch.state.data.contents import watch_batch
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
@@ -62,6 +62,7 @@ class LoaderTracker:
         spent: makes the next pass a spent one, with this many batches. See ``journal``.
         placeholder: what a replay yields in place of a trained batch.
         needs_stand_in: whether that has to be a real batch, because an error in a wrapper would be final.
+        unsaved_data: the changed attributes of the dataset that the latest record lacks.
         samplers: functions that return the objects which choose the indices, by their path.
     """
 
@@ -81,6 +82,7 @@ class LoaderTracker:
         self._stand_in: Any = None
         self.needs_stand_in = self.was_carried_over = False
         self.has_overlapping_passes = self.has_unsaved_list = False
+        self.unsaved_data: list[str] = []
         self._first_tensor: Callable[[], Any] = lambda: None
         self.samplers = {
             path: node.get for path, node in self.attributes.graph.nodes.items() if not node.is_data
@@ -96,6 +98,9 @@ class LoaderTracker:
         self._initial_order = self.attributes.capture(_is_order, declared=False)
         self._rng = rng.FrequentReader()
         self._workers = WorkerLog(is_persistent=bool(loader.persistent_workers and loader.num_workers))
+        parts = [node.get() for node in self.attributes.graph.nodes.values()]
+        self._first_transforms = list(filter(callable, parts)) if self._workers.is_persistent else []
+        """Persistent workers keep a transform that the script replaces, so a resume needs it for them."""
         self._is_read_ahead = not (loader.num_workers or self.is_stream)
         """Whether a wrapper may load samples in this process before the training loop wants them."""
         self._was_ahead = False
@@ -127,6 +132,14 @@ class LoaderTracker:
     @property
     def has_lost_workers(self) -> bool:
         return self._workers.are_lost
+
+    def checksum_of_generators(self) -> int:
+        """Return a checksum of the states of the generators that the loader and its dataset hold."""
+        checksum = 0
+        for leaf in internals.tree_leaves(self.attributes.capture(_is_generator, declared=False)):
+            is_array = isinstance(leaf, (torch.Tensor, np.ndarray))
+            checksum = zlib.crc32(repr(leaf.tolist() if is_array else leaf).encode(), checksum)
+        return checksum
 
     def carry_over(self) -> None:
         """Call at an origin that the current pass outlives."""
@@ -359,6 +372,7 @@ class LoaderTracker:
         may_reload: bool = False,
     ) -> LoaderRecord:
         attributes = self.attributes.save()
+        self.unsaved_data = self.attributes.unsaved_data(attributes)
         draws = {number: draw for number, draw in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),
@@ -395,12 +409,10 @@ class LoaderTracker:
         states = self._workers_record(0 if self.is_stream else skipped)["states"]
         return ReloadRecord(skipped=skipped, states=states, stream=self._stream_record(skipped))
 
-    def save_between_passes(self, *, with_attributes: bool, with_generators: bool = True) -> LoaderRecord:
+    def save_between_passes(self, *, with_attributes: bool) -> LoaderRecord:
         attributes = self.attributes.save()
         if not with_attributes:
-            attributes = (
-                self.attributes.capture(_is_generator, declared=False) if with_generators else empty_record()
-            )
+            attributes = self.attributes.capture(_is_generator, declared=False)
         workers = self._workers_record(self._yielded) if self._workers.is_persistent else None
         if self.resume is not None:  # the loader has had no pass since the resume
             workers = self.resume["workers"]

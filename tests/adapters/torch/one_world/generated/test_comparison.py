@@ -62,6 +62,9 @@ RARE_EXAMPLES = [
             "faults": [("crash", 0.2)],
         },
     ),
+    *(("checkpointer", {"transform": kind}) for kind in sources.LATER_TRANSFORMS),
+    ("checkpointer", {"transform": "composed", "workers": PERSISTENT}),
+    ("lightning", {"transform": "composed", "workers": {"num_workers": 1}}),
     ("lightning", {"keeps_gradients": True}),
     ("lightning", {"form": "endless", "max_epochs": -1, "enable_progress_bar": True}),
     ("lightning", {"max_time": {"seconds": 11}}),
@@ -80,6 +83,16 @@ RARE_EXAMPLES = [
     (
         "transformers",
         {"form": "counts epochs", "gradient_accumulation_steps": 3, "faults": [("crash", 0.59)]},
+    ),
+    (
+        "transformers",
+        {
+            "eval_on_start": True,
+            "load_best_model_at_end": True,
+            "train_sampling_strategy": "group_by_length",
+            "workers": PERSISTENT,
+            "faults": [("crash", 0.38), ("crash", 0.96)],
+        },
     ),
     ("transformers", {"form": "stream", "logging_strategy": "epoch", "faults": [("stop", 0.35)]}),
 ]
