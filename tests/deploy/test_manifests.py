@@ -40,7 +40,9 @@ SECRETS = {"procguard-lighthouse/token": "0123456789abcdef"}
 ALL = [manifest for documents in manifests().values() for manifest in documents]
 CONTAINERS = containers()
 TRAINERS = [container for name, container in CONTAINERS.items() if name != "lighthouse.yaml"]
-WITH_KEYS = [container for name, container in CONTAINERS.items() if name != "job.yaml"]
+WITH_KEYS = [
+    container for name, container in CONTAINERS.items() if name not in ("job.yaml", "one-world.yaml")
+]
 JOBS = [job for manifest in ALL for job in jobs(manifest)]
 
 
@@ -107,6 +109,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
     settings = TrainerSettings.read(environment)
     program, *arguments = container.command(environment)
     assert program == "procguard-run"
+    arguments = [word.replace("=gpu", "=1") for word in arguments]  # this machine may have none
     line = parse(arguments, environment)
     config = _launch_config(line, environment)
     assert config.shutdown_timeout < container.pod["terminationGracePeriodSeconds"]
@@ -117,7 +120,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
         assert found.port == settings_of_lighthouse().port
 
 
-@pytest.mark.parametrize("job", JOBS, ids=["Job with keys", "Job", "JobSet"])
+@pytest.mark.parametrize("job", JOBS, ids=["Job with keys", "Job", "JobSet", "one world"])
 def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_retryable_exits(
     job: Manifest,
 ) -> None:
@@ -182,7 +185,7 @@ def test_jobs_in_the_jobset_have_the_maximum_backoff_limit() -> None:
 
 
 def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them_may_save_the_model():
-    for job in JOBS:
+    for job in (job for job in JOBS if job != of_kind("Job", "train")["spec"]):
         assert "successPolicy" not in job
         assert job["completions"] == job["parallelism"]
     assert of_kind("JobSet", "digits-groups")["spec"]["successPolicy"]["operator"] == "All"
@@ -191,6 +194,7 @@ def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them
 @pytest.mark.parametrize(
     ("file", "uid"),
     [
+        ("one-world.yaml", "uid-of-the-job"),
         ("job.yaml", "uid-of-the-job"),
         ("job-with-keys.yaml", "uid-of-the-job"),
         ("jobset.yaml", "uid-of-the-jobset"),
@@ -214,3 +218,8 @@ def test_the_jobs_pods_meet_on_a_shared_volume_and_accept_connections_only_from_
     assert of_kind("Job", "digits")["spec"]["parallelism"] >= options["nnodes"][1]
     policy, own = of_kind("NetworkPolicy", "digits")["spec"], {"matchLabels": {"job-name": "digits"}}
     assert (policy["podSelector"], policy["ingress"]) == (own, [{"from": [{"podSelector": own}]}])
+
+
+def test_one_world_is_complete_without_its_spares():
+    _, nodes = parse(CONTAINERS["one-world.yaml"].command({})[1:], {}).options["nnodes"]
+    assert of_kind("Job", "train")["spec"]["successPolicy"] == {"rules": [{"succeededCount": nodes}]}
