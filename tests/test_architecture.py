@@ -142,6 +142,7 @@ PURE = {
     "lighthouse.events",
     "lighthouse.health",
     "lighthouse.ids",
+    "lighthouse.incidents.cost",
     "lighthouse.incidents.log",
     "lighthouse.incidents.step_times",
     "lighthouse.join_requests",

@@ -7,10 +7,11 @@ render. With the account's figures in it, they agree with the launcher's console
 
 from __future__ import annotations
 
+from procguard.lighthouse.incidents.cost import total_cost
 from procguard.wire.account_messages import Account, AccountState
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
-from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, JobView
+from procguard.wire.snapshot_messages import HealthState, HealthView, JobView
 
 _HEALTH = {
     AccountState.STARTING: HealthState.STARTING,
@@ -30,9 +31,14 @@ def with_account(job: JobView) -> JobView:
     """Return the view with the figures of its account, or unchanged if it has no account."""
     if (account := job.account) is None:
         return job
-    ratio = max(0.0, 1 - account.lost_s / account.observed_s) if account.observed_s else None
-    counts = account.failures, account.departures, account.steps_lost
-    job = job._replace(cost=CostView(*counts, account.lost_s, account.observed_s, ratio, account.lost_s))
+    cost = total_cost(
+        failures=account.failures,
+        departures=account.departures,
+        steps_lost=account.steps_lost,
+        settled_s=account.lost_s,
+        observed_s=account.observed_s,
+    )
+    job = job._replace(cost=cost)
     if account.has_replicas and job.health is not None:  # only the lighthouse sees each replica's health
         return job._replace(health=job.health._replace(goodput=account.goodput))
 

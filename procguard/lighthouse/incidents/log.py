@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
+from procguard.lighthouse.incidents.cost import total_cost
 from procguard.lighthouse.incidents.step_times import StepTimes
 from procguard.wire.messages import CauseKind, Incarnation, Notice, Participant, Quorum, QuorumClaim
 from procguard.wire.snapshot_messages import CostView, IncidentView
@@ -314,15 +315,11 @@ class IncidentLog:
 
     def cost(self, now: float) -> CostView:
         pending_s = max([self._pending_s(incident, now) for incident in self._open], default=0.0)
-        seconds_lost = self._seconds_lost + pending_s
-        observed_s = self._observed(now)
-        ratio = min(1.0, max(0.0, 1 - seconds_lost / observed_s)) if observed_s > 0 else None
-        return CostView(
-            self._failures,
-            self._departures,
-            self._steps_lost,
-            seconds_lost,
-            observed_s,
-            ratio,
-            self._seconds_lost,
+        return total_cost(
+            failures=self._failures,
+            departures=self._departures,
+            steps_lost=self._steps_lost,
+            settled_s=self._seconds_lost,
+            observed_s=self._observed(now),
+            pending_s=pending_s,
         )
