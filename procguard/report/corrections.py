@@ -1,4 +1,8 @@
-"""Corrects a record with what a launcher learns outside the launch's sequence of events. Does no I/O."""
+"""Corrects a record with what a launcher learns outside the launch's sequence of events. Does no I/O.
+
+Such facts are a failure or departure that only one node has seen (a ``NodeEvent``), time lost to stragglers,
+and what the end of the launch reveals. A failure is *inferred* if a node was merely found to be missing.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ _INFERRED = (EventCause.UNSEEN, EventCause.NOT_BACK)
 
 
 def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) -> None:
-    """Can be repeated. A failure waits for the end of its attempt, which usually reports it too."""
+    """Add an event that one node has seen, unless the record includes it. The call can be repeated.
+
+    Unless ``is_final``, a failure waits for the end of its attempt, which usually reports it too.
+    """
     if event.kind == "departure":
         _excuse_loss(record, event)
     elif is_final or event.attempt != record.attempt:
@@ -21,21 +28,25 @@ def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) ->
 
 
 def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
-    """A launcher that has left on request was not lost, although it is missing."""
-    own = [nth for nth, incident in enumerate(record.incidents) if incident.hosts == event.hosts]
-    for nth in own:
-        each = record.incidents[nth]
-        is_during = each.at >= event.launched_at and (
-            each.back_s is None or event.at <= each.at + each.back_s
+    """Turn the inferred failure of a node into a departure.
+
+    A launcher that has left on request was not lost, although it is missing.
+    """
+    own = [index for index, incident in enumerate(record.incidents) if incident.hosts == event.hosts]
+    for index in own:
+        known = record.incidents[index]
+        is_during = known.at >= event.launched_at and (
+            known.back_s is None or event.at <= known.at + known.back_s
         )
         if is_during:
-            if each.kind == "failure" and each.cause_kind in _INFERRED:
-                retract_failure(record, each.hosts)
-                record.incidents[nth] = replace(each, kind="departure", cause=event.cause, root_cause="")
+            if known.kind == "failure" and known.cause_kind in _INFERRED:
+                retract_failure(record, known.hosts)
+                record.incidents[index] = replace(known, kind="departure", cause=event.cause, root_cause="")
             return  # a later incident is that of the host's next launcher
 
 
 def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
+    """Insert a failure after the incidents that ended its attempt, unless one of them describes it."""
     endings = [incident for incident in record.incidents if incident.ends(event.attempt)]
     for ending in endings:
         if ending.kind == "failure" and (ending.cause_kind not in _INFERRED or ending.hosts == event.hosts):
@@ -63,7 +74,7 @@ def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: 
     # If a replica has finished or left, its node may have handed the lighthouse over.
     if not (server and record.server) or server == record.server or len(record.members) < record.replicas:
         return
-    host = record.server[1]
+    _, host = record.server
     at = record.accounted_at or record.began_at
     key = f"{record.feeds[-1]}/server"
     names = [name for name, member in record.members.items() if host in member.hosts]

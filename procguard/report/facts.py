@@ -39,6 +39,8 @@ class Awaited(Struct, frozen=True):
 
 
 class Facts(Struct, frozen=True, omit_defaults=True):
+    """What a launch runs, on which nodes, and what it has saved."""
+
     script: Text = ""
     """The name of the file or module. Its arguments are never recorded, because they can hold secrets."""
     versions: Annotated[dict[Text, Text], _BOUNDED] = {}
@@ -63,7 +65,3 @@ class Facts(Struct, frozen=True, omit_defaults=True):
     def steps_at_risk(self, step: int) -> int:
         """Return how many steps up to ``step`` are not on disk, so that losing all nodes would cost them."""
         return max(0, step - (self.checkpoint.step if self.checkpoint else 0))
-
-    def steps_since_snapshot(self, step: int) -> int:
-        """Return how many steps up to ``step`` a restart of all workers would repeat."""
-        return min(self.steps_at_risk(step), max(0, step - (self.snapshot.step if self.snapshot else 0)))

@@ -22,7 +22,10 @@ SHARED_SUFFIX = "00000000"
 
 
 def record_failed_start(directory: str, began_at: float, error: str, facts: Facts) -> None:
-    """Call this after releasing the lease. It leaves a directory unchanged that another launcher uses."""
+    """Store the record and the page of a launch that has started no workers.
+
+    Call this after releasing the lease. It leaves a directory unchanged that another launcher uses.
+    """
     record = LaunchRecord(
         serial=1,
         launched_at=began_at,
@@ -38,11 +41,13 @@ def record_failed_start(directory: str, began_at: float, error: str, facts: Fact
 
 def _store(directory: str, record: LaunchRecord) -> None:
     with suppress(OSError, ValueError, UsageError):  # the launch's own error is the one to show
-        storage, lease = storage_at(locate(directory), store.RETRY_S), read_lease(locate(directory))
+        storage = storage_at(locate(directory), store.RETRY_S)
+        lease = read_lease(locate(directory))
         if lease is not None and lease.address and not lease.is_released:
             return
         names = store.launch_names(storage)
-        if previous := store.read_launch(storage, names[-1]) if names else None:
+        previous = store.read_launch(storage, names[-1]) if names else None
+        if previous:
             is_in_use = previous.outcome is None and record.updated_at - previous.updated_at < IN_USE_S
             if is_in_use or previous.updated_at >= record.began_at:
                 return

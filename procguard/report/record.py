@@ -1,4 +1,9 @@
-"""The stored record of one launch. Times are Unix seconds. New fields need defaults."""
+"""The stored record of one launch. Times are Unix seconds. New fields need defaults.
+
+A *launch* is one run of ``procguard-run`` on all of a job's nodes, with all of its restarts. ``accounting``
+builds its record from *feeds*, which are numbered sequences of events, and one node, the *writer*, stores it
+in the checkpoint directory.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,8 @@ CATEGORIES = {
 
 
 class Incident(Struct, frozen=True):
+    """A failure or another event that has disturbed training, with its cause and its cost."""
+
     key: str
     """The same on all nodes, also after a takeover."""
     kind: Kind
@@ -119,6 +126,8 @@ class Span(Struct, frozen=True):
 
 
 class Member(Struct):
+    """A replica that is training. A job without replicas has one member, whose name is empty."""
+
     incarnation: str
     hosts: Hosts
     since: Time
@@ -155,6 +164,8 @@ class Rollback(Struct, frozen=True):
 
 
 class LaunchRecord(Struct):
+    """The totals and incidents of one launch, and the state with which ``accounting`` continues them."""
+
     version: int = VERSION
     serial: UInt63 = 0
     """Increases with every write."""

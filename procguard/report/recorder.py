@@ -2,6 +2,10 @@
 
 Every launcher keeps the whole record, so any of them can take over as the *writer*. The lighthouse has a
 thread here, and the storage has one in ``writer``, so that neither can block the launcher.
+
+The writer is the one node that stores the record in the checkpoint directory. With replicas, ``follow`` polls
+the lighthouse for events, and sends it this node's diagnoses (*notes*). Without replicas, the launcher
+reports the events itself, through ``started``, ``stepped`` and ``ended``.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ from msgspec.structs import replace
 from procguard.admin.query import RECONNECT_AFTER_S, Observer
 from procguard.report import corrections
 from procguard.report.accounting import closed
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.facts import Facts
-from procguard.report.journal import Journal, described
-from procguard.report.ledger import Ledger
+from procguard.report.launch_state import LaunchState
 from procguard.report.record import Incident, LaunchRecord, NodeEvent, Outcome, goodput
 from procguard.report.writer import FINISH_TIMEOUT_S, IN_USE_S, POLL_S, WRITE_S, WRITER_WAIT_S, RecordWriter
 from procguard.system.threads import start_thread
@@ -49,6 +53,8 @@ UNSENT_NOTES_MAX = 100
 
 
 class Summary(NamedTuple):
+    """The figures of a launch that has ended, for the console's last line."""
+
     step: int
     duration_s: float
     failures: int
@@ -65,7 +71,9 @@ class Summary(NamedTuple):
 
 
 class Recorder:
-    """Thread-safe. Only ``finish``, ``close`` and a later ``mark_delivered`` block.
+    """Keeps the record of one launch on one node.
+
+    Thread-safe. Only ``finish``, ``close`` and a later ``mark_delivered`` block.
 
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.
@@ -76,7 +84,7 @@ class Recorder:
         self._directory = directory
         self._is_writer = is_writer
         self._token = uuid4().hex
-        self._ledger = Ledger(self._token)
+        self._launch = LaunchState(self._token)
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
         self._closed: LaunchRecord | None = None
         self._summary: Summary | None = None
@@ -84,7 +92,7 @@ class Recorder:
         self._stop_following = threading.Event()
         self._wake = threading.Event()
         self._follower: threading.Thread | None = None
-        self._writer = RecordWriter(self._ledger, directory, is_writer)
+        self._writer = RecordWriter(self._launch, directory, is_writer)
 
     def follow(
         self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False
@@ -122,11 +130,11 @@ class Recorder:
         if note.replica:
             self._queue(note)
             return
-        with self._ledger.lock:
-            self._ledger.journal.add(note, self._ledger.now())
+        with self._launch.lock:
+            self._launch.builder.add(note, self._launch.now())
 
     def _queue(self, note: FeedEvent) -> None:
-        with self._ledger.lock:
+        with self._launch.lock:
             self._notes = dict([*self._notes.items()][-UNSENT_NOTES_MAX:])
             self._notes[uuid4().hex] = time.monotonic(), note
         self._wake.set()
@@ -141,75 +149,77 @@ class Recorder:
         has_former_spare: bool = False,
     ) -> None:
         """Record a start of the workers of a job without replicas."""
-        with self._ledger.lock:
+        with self._launch.lock:
             # A spare's own record has a gap, so it continues the stored one.
-            if was_spare and not self._ledger.journal.is_inherited:
-                self._ledger.journal = Journal(uuid4().hex)
-            self._ledger.journal.started(
-                attempt, hosts, self._ledger.now(), tag, has_former_spare=has_former_spare
+            if was_spare and not self._launch.builder.is_inherited:
+                self._launch.builder = RecordBuilder(uuid4().hex)
+            self._launch.builder.started(
+                attempt, hosts, self._launch.now(), tag, has_former_spare=has_former_spare
             )
-            self._ledger.is_orphaned = False
+            self._launch.is_orphaned = False
 
     def stands_by(self, *, is_job_running: bool) -> None:
         """Call this periodically while this node is a spare of a job without replicas."""
-        with self._ledger.lock:
-            self._ledger.is_orphaned = not is_job_running
-            if (
-                is_job_running and self._ledger.journal.is_inherited
-            ):  # the nodes of the new round have the record
-                self._ledger.journal = Journal(uuid4().hex)
+        with self._launch.lock:
+            self._launch.is_orphaned = not is_job_running
+            # The nodes of the new round have the record.
+            if is_job_running and self._launch.builder.is_inherited:
+                self._launch.builder = RecordBuilder(uuid4().hex)
 
     def stepped(self, step: int | None, idle_s: float = 0.0, first_step: int | None = None) -> None:
         """Record the latest step of a job without replicas, and how long its workers have been idle."""
         if step is not None and 0 < step < 1 << 63:
-            with self._ledger.lock:
-                self._ledger.journal.stepped(step, self._ledger.now(), idle_s, first_step)
+            with self._launch.lock:
+                self._launch.builder.stepped(step, self._launch.now(), idle_s, first_step)
 
     def ended(self, event: FeedEvent) -> None:
         """Record the failure or departure that has ended an attempt of a job without replicas."""
-        with self._ledger.lock:
-            self._ledger.journal.add(event, self._ledger.now())
+        with self._launch.lock:
+            self._launch.builder.add(event, self._launch.now())
 
     def left(self) -> None:
         """Record that this node was stopped, so that the next writer does not take it for lost."""
-        with self._ledger.lock:
-            self._ledger.journal.left(socket.gethostname(), self._ledger.now())
+        with self._launch.lock:
+            self._launch.builder.left(socket.gethostname(), self._launch.now())
 
     def witnessed(
         self, kind: Literal["failure", "departure"], hosts: Sequence[str], cause: str, *, has_peers: bool
     ) -> None:
         """Record an event on this node that counts even if no other node or lighthouse sees it."""
         safe = described(EventKind.NOTE, "", hosts, cause)
-        with self._ledger.lock:
-            own = self._ledger.journal.record
+        with self._launch.lock:
+            own = self._launch.builder.record
             event = NodeEvent(
-                kind, self._ledger.now(), safe.hosts, safe.text, own.step, own.attempt, self._ledger.began_at
+                kind, self._launch.now(), safe.hosts, safe.text, own.step, own.attempt, self._launch.began_at
             )
             if kind == "failure":
-                self._ledger.node_events.append(event)
+                self._launch.node_events.append(event)
             else:
-                self._ledger.signaled_at = event.at
+                self._launch.signaled_at = event.at
                 own.waited_until = 0.0 if own.members else event.at
         if has_peers and own.feeds and self._directory():
             self._writer.share(event)
 
     def has_departed(self, host: str) -> bool:
         """Return whether the launcher on ``host`` has stated that it left the latest attempt on request."""
-        with self._ledger.lock:
-            wanted = "departure", (host,), self._ledger.journal.record.attempt
+        with self._launch.lock:
+            wanted = "departure", (host,), self._launch.builder.record.attempt
             return any(
-                (event.kind, event.hosts, event.attempt) == wanted for event in self._ledger.node_events
+                (event.kind, event.hosts, event.attempt) == wanted for event in self._launch.node_events
             )
 
     def slowed(self, seconds: float) -> None:
         """Add to the time that stragglers have cost."""
-        with self._ledger.lock:
-            corrections.add_straggling(self._ledger.journal.record, seconds)
+        with self._launch.lock:
+            corrections.add_straggling(self._launch.builder.record, seconds)
 
     def set_final_step(self, reached: int, saved: int | None) -> None:
-        """Call before ``finish``. ``saved`` is the step that a stopped job resumes from, if it is known."""
-        self._ledger.reached_step = reached if 0 < reached < 1 << 63 else 0
-        self._ledger.saved_step = saved
+        """Record the last step that training has reached.
+
+        Call before ``finish``. ``saved`` is the step that a stopped job resumes from, if it is known.
+        """
+        self._launch.reached_step = reached if 0 < reached < 1 << 63 else 0
+        self._launch.saved_step = saved
 
     def storage_failed(self, problem: str, seconds: float) -> None:
         """Tell all nodes why the lighthouse that this node is starting could not start earlier."""
@@ -218,14 +228,14 @@ class Recorder:
 
     def set_warning(self, topic: str, text: str) -> None:
         """Replace the warning on ``topic``. An empty text withdraws it."""
-        with self._ledger.lock:
-            self._ledger.warnings = self._ledger.warnings | {topic: text}
+        with self._launch.lock:
+            self._launch.warnings = self._launch.warnings | {topic: text}
 
     def set_facts(self, **fields: Any) -> None:
         """Set fields of ``Facts``. After a takeover, the other fields keep their stored values."""
         Facts(**fields)  # an unknown field must raise in the caller's thread
-        with self._ledger.lock:
-            self._ledger.own_facts |= fields
+        with self._launch.lock:
+            self._launch.own_facts |= fields
 
     def amend_facts(self) -> None:
         """Store the facts that were set after ``finish``, such as the launcher's own last checkpoint.
@@ -241,12 +251,12 @@ class Recorder:
 
     @property
     def facts(self) -> Facts:
-        return self._ledger.facts
+        return self._launch.facts
 
     def mark_delivered(self, key: str) -> None:
         """Record that the webhook has received a notification, so that no later writer repeats it."""
-        with self._ledger.lock:
-            self._ledger.add_delivered([key])
+        with self._launch.lock:
+            self._launch.add_delivered([key])
         if self._summary is not None:
             self._writer.amend_delivered()
 
@@ -257,30 +267,30 @@ class Recorder:
 
     def current(self) -> LaunchRecord:
         """Return a copy of the record. After ``finish``, this is the final one, from which the summary is."""
-        with self._ledger.lock:
+        with self._launch.lock:
             if self._closed is not None:
-                return replace(deepcopy(self._closed), delivered=[*self._ledger.delivered])
-        return self._ledger.current()
+                return replace(deepcopy(self._closed), delivered=[*self._launch.delivered])
+        return self._launch.current()
 
     @property
     def previous_step(self) -> int | None:
         """The step at which the previous launch was interrupted, once that has been read."""
-        return self._ledger.previous_step
+        return self._launch.previous_step
 
     @property
     def earlier_launches_s(self) -> float:
         """How long the job's earlier launches have trained, once that has been read."""
-        return self._ledger.earlier_launches_s
+        return self._launch.earlier_launches_s
 
     def incidents(self) -> list[Incident]:
         """Return this launch's incidents, oldest first."""
-        with self._ledger.lock:
-            return self._ledger.journal.record.all_incidents
+        with self._launch.lock:
+            return self._launch.builder.record.all_incidents
 
     def lost_s(self) -> float:
         """Return the time for which this launch has paused or repeated steps so far."""
-        with self._ledger.lock:
-            return sum(self._ledger.journal.record.lost_s.values())
+        with self._launch.lock:
+            return sum(self._launch.builder.record.lost_s.values())
 
     def finish(self, outcome: Outcome | None, *, awaits_writer: bool = False) -> Summary:
         """Fetch the last events and write the page. Later calls return the same result."""
@@ -289,12 +299,14 @@ class Recorder:
             self._wake.set()
             if self._follower is not None:
                 self._follower.join(FINISH_TIMEOUT_S)
-            self._ledger.outcome, self._ledger.ended_at = outcome, self._ledger.now()
+            self._launch.outcome = outcome
+            self._launch.ended_at = self._launch.now()
             self._writer.finish(awaits_writer=awaits_writer)
             final = self._writer.final
             record = final or self.current()
-            self._closed = record = closed(record, outcome, record.updated_at)
-            duration_s = record.updated_at - (record.launched_at or self._ledger.began_at)
+            record = closed(record, outcome, record.updated_at)
+            self._closed = record
+            duration_s = record.updated_at - (record.launched_at or self._launch.began_at)
             ratio = goodput(record.productive_s, record.observed_s)
             previous = record.previous_step
             first = record.first_step
@@ -325,7 +337,8 @@ class Recorder:
                 self._wake.clear()
                 is_last = self._stop_following.is_set()
                 answer = None
-                observer.send(request := self._request(job_id))
+                request = self._request(job_id)
+                observer.send(request)
                 deadline = time.monotonic() + ANSWER_S
                 while answer is None and (left_s := deadline - time.monotonic()) > 0:
                     observer.transport.wait(left_s)
@@ -340,27 +353,27 @@ class Recorder:
 
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()
-        with self._ledger.lock:
+        with self._launch.lock:
             now = time.monotonic()
             pending = islice(self._notes.items(), NOTES_MAX)
             notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
             request = FeedRequest(
-                job_id, self._token, *self._ledger.journal.cursor, now - self._ledger.origin, *roles, notes
+                job_id, self._token, *self._launch.builder.cursor, now - self._launch.origin, *roles, notes
             )
         is_serving = request.is_writer and not self._is_external
         if is_serving:  # the job can finish before this node's new lighthouse has answered
-            self._ledger.server = self._token, clipped(socket.gethostname())
+            self._launch.server = self._token, clipped(socket.gethostname())
         return request._replace(lighthouse_host=clipped(socket.gethostname()) if is_serving else "")
 
     def _receive(self, answer: FeedAnswer | None) -> None:
-        """An answer that came late is dropped, because its ages would be wrong."""
+        """Apply the lighthouse's answer. A late one is passed as None, because its ages would be wrong."""
         self._writer.is_answered = answer is not None
         self._writer.is_appointed = answer is not None and answer.writer == self._token
         if answer is not None:
-            with self._ledger.lock:
-                self._ledger.journal.receive(answer, self._ledger.began_at + answer.uptime_s)
+            with self._launch.lock:
+                self._launch.builder.receive(answer, self._launch.began_at + answer.uptime_s)
                 if answer.events:  # the console prints each incident once, so it must be correct by then
-                    self._ledger.add_node_events(self._ledger.journal.record, is_final=False)
-                self._ledger.server = answer.server or self._ledger.server
+                    self._launch.add_node_events(self._launch.builder.record, is_final=False)
+                self._launch.server = answer.server or self._launch.server
                 for key in answer.noted:
                     self._notes.pop(key, None)

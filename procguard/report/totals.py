@@ -1,4 +1,8 @@
-"""Combines the records of a job's launches into its report, which is also the JSON output. Does no I/O."""
+"""Combines the records of a job's launches into its report, which is also the JSON output. Does no I/O.
+
+A *launch* is one run of ``procguard-run``. Its record has the losses within it. This module adds the losses
+between two launches, which are the downtime and the repeated steps, and groups all incidents by cause.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +118,10 @@ def losses(report: Report) -> dict[str, float]:
 
 
 def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Report:
-    """``stored`` is in order, has None for each unreadable launch, and has at least one record."""
+    """Return the report of a job, given the records of its launches.
+
+    ``stored`` is in order, has None for each unreadable launch, and has at least one record.
+    """
     records = [closed(record, record.outcome, record.updated_at) for record in stored if record is not None]
     lost = {name: sum(record.lost_s.get(name, 0.0) for record in records) for name in CATEGORIES}
     productive_s = sum(record.productive_s for record in records)
@@ -150,7 +157,9 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
     if trained:
         steps_lost += _charge_unsaved_steps(trained[-1])
-    incidents = [one for record in records for one in record.all_incidents if _is_listed(one, record)]
+    incidents = [
+        listed for record in records for listed in record.all_incidents if _is_listed(listed, record)
+    ]
     del incidents[:-INCIDENTS_MAX]
     failures = sum(record.failures for record in records)
     hosts: Counter[str] = Counter()
@@ -208,9 +217,12 @@ def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
     step = 0
     for record in records:
         # A launch that never trained has left the job where it was.
-        first, step = (
-            (step, record.step or step) if record.first_step is None else (record.first_step, record.step)
-        )
+        if record.first_step is None:
+            first = step
+            step = record.step or step
+        else:
+            first = record.first_step
+            step = record.step
         yield Launch(record.began_at, record.updated_at, record.outcome, first, step, record.history)
 
 
@@ -248,25 +260,26 @@ def _charge_relaunch(
 ) -> None:
     """Charge the loss between two launches to the incidents that ended the first, which are in ``keys``."""
     ending = [
-        nth
-        for nth, incident in enumerate(before.incidents)
+        index
+        for index, incident in enumerate(before.incidents)
         if incident.key in keys and not incident.is_superseded
     ]
     if not ending:
         kind, cause = _ENDINGS[before.outcome]
-        before.failures += kind == "failure"
+        if kind == "failure":
+            before.failures += 1
         ending = [len(before.incidents)]
         at = before.accounted_at or before.updated_at
         before.incidents.append(Incident(f"{before.feeds[-1]}/end", kind, at, before.step, "", (), cause))
-    for nth in ending:
-        each = before.incidents[nth]
-        before.incidents[nth] = replace(
-            each,
-            back_s=max(0.0, (after.first_commit_at or 0.0) - each.at),
+    for index in ending:
+        charged = before.incidents[index]
+        before.incidents[index] = replace(
+            charged,
+            back_s=max(0.0, (after.first_commit_at or 0.0) - charged.at),
             back_step=None if after.first_step is None else after.first_step + 1,
-            lost_s=each.lost_s + lost_s,
-            share_s=each.share_s + lost_s / len(ending),
-            steps_lost=each.steps_lost + steps,
+            lost_s=charged.lost_s + lost_s,
+            share_s=charged.share_s + lost_s / len(ending),
+            steps_lost=charged.steps_lost + steps,
         )
 
 
@@ -283,7 +296,8 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
             key = _NUMBER.sub("0", _RANKS.sub("", _DETAILS.sub("", text))), line
             cause = causes.setdefault(key, RootCause(text, incident.line))
             texts.setdefault(key, []).append(text)
-            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + incident.share_s
+            cause.count = cause.count + 1
+            cause.lost_s = cause.lost_s + incident.share_s
             cause.hosts = sorted({*cause.hosts, *incident.hosts})
     for key, cause in causes.items():
         cause.cause = _common_text(texts[key])

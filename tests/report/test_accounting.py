@@ -11,9 +11,9 @@ from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.report import accounting, history
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.console.replicas import ReplicaLines
 from procguard.report.console.wording import Errors
-from procguard.report.journal import Journal, described
 from procguard.report.totals import build_report, losses
 from procguard.wire.codec import decode, encode
 from procguard.wire.divergence import OUTVOTED_MARKER, StateChecksum, append_checksum
@@ -29,7 +29,7 @@ STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.p
 class ReportedJob(TrainingJob):
     def __init__(self, names="abc", min_replicas=1):
         super().__init__(names, min_replicas=min_replicas)
-        self.journal = Journal("first")
+        self.journal = RecordBuilder("first")
         self.commit(11)
 
     def new_trainer(self, name, **traits):
@@ -266,7 +266,7 @@ def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
     job.reconnect("b", "c")
     job.regroup("bc")
     job.commit(3)
-    job.report(late := Journal("late"))
+    job.report(late := RecordBuilder("late"))
     assert late.merge(stored)
     report = job.report()
     assert job.report(late) == report
@@ -372,7 +372,10 @@ def attempt(journal, number, steps, at, hosts=("a", "b")):
     [(None, 140, {"restart": 30, "repeated": 4}), ("stopped", 9000, {"repeated": 4}), ("finished", 140, {})],
 )
 def test_a_later_launch_adds_the_downtime_and_the_steps_that_it_repeats(outcome, at, expected):
-    first, second = attempt(Journal("1"), 0, range(1, 11), 100), attempt(Journal("2"), 0, range(7, 20), at)
+    first, second = (
+        attempt(RecordBuilder("1"), 0, range(1, 11), 100),
+        attempt(RecordBuilder("2"), 0, range(7, 20), at),
+    )
     first.record.outcome = outcome
     assert not second.merge(first.record)
     assert lost(build_report("", [first.record, second.record])) == expected
@@ -380,8 +383,8 @@ def test_a_later_launch_adds_the_downtime_and_the_steps_that_it_repeats(outcome,
 
 def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_replaces():
     first, spare = (
-        attempt(Journal("1"), 0, range(1, 11), 100),
-        attempt(Journal("2"), 1, range(9, 20), 130, "cb"),
+        attempt(RecordBuilder("1"), 0, range(1, 11), 100),
+        attempt(RecordBuilder("2"), 1, range(9, 20), 130, "cb"),
     )
     assert spare.merge(first.record)
     report = build_report("", [spare.record])
@@ -389,7 +392,7 @@ def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_repla
 
 
 def test_a_job_that_is_stopped_on_all_nodes_loses_no_time_while_it_shuts_down():
-    journal = attempt(Journal("1"), 0, range(1, 11), 100)
+    journal = attempt(RecordBuilder("1"), 0, range(1, 11), 100)
     journal.left("a", 115)
     report = build_report("", [accounting.closed(journal.record, "stopped", 116)])
     assert (report.lost_s, report.goodput, report.failures) == (0, 1, 0)
@@ -398,7 +401,7 @@ def test_a_job_that_is_stopped_on_all_nodes_loses_no_time_while_it_shuts_down():
 
 
 def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeated():
-    journal = attempt(Journal("1"), 0, range(1, 11), 100)
+    journal = attempt(RecordBuilder("1"), 0, range(1, 11), 100)
     journal.add(described(EventKind.FAILURE, "", ["a"], "heartbeat timed out"), 125)
     report = build_report("", [attempt(journal, 1, [11], 130).record])
     assert (lost(report), report.incidents[0].back_s) == ({"repeated": 1, "detection": 14, "restart": 5}, 20)
@@ -406,9 +409,10 @@ def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeat
 
 def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):
     monkeypatch.setattr(history, "POINTS_MAX", 20)
-    monkeypatch.setattr(accounting, "INCIDENTS_MAX", 10)
-    monkeypatch.setattr(accounting, "SPANS_MAX", 10)
-    journal = Journal("1")
+    monkeypatch.setattr(accounting.incidents, "INCIDENTS_MAX", 10)
+    monkeypatch.setattr(accounting.interruptions, "SPANS_MAX", 10)
+    monkeypatch.setattr(accounting.pauses, "SPANS_MAX", 10)
+    journal = RecordBuilder("1")
     for number in range(500):
         attempt(journal, number, [2 * number + 1, 2 * number + 2], 100 + 10 * number)
         journal.add(described(EventKind.FAILURE, "", ["a"], "x" * 9000), 102 + 10 * number)
@@ -446,7 +450,7 @@ def test_the_time_until_the_next_launch_has_a_root_cause(is_preempted):
     if is_preempted:
         job.kill("a", "b", cause=Cause(CauseKind.LEFT, signal=15))
     job.report()
-    after = attempt(Journal("second"), 0, range(12, 20), 1030 + job.now)
+    after = attempt(RecordBuilder("second"), 0, range(12, 20), 1030 + job.now)
     report = build_report("", [job.journal.record, after.record])
     (cause,) = report.causes
     assert ("SIGTERM" in cause.cause, report.failures) == (is_preempted, 0 if is_preempted else 1)
@@ -454,7 +458,7 @@ def test_the_time_until_the_next_launch_has_a_root_cause(is_preempted):
 
 
 def test_a_replica_that_moves_is_recorded_with_its_new_host():
-    journal = attempt(attempt(Journal("first"), 0, [1, 2], 100, ["a"]), 1, [3], 110, ["b"])
+    journal = attempt(attempt(RecordBuilder("first"), 0, [1, 2], 100, ["a"]), 1, [3], 110, ["b"])
     journal.add(described(EventKind.FAILURE, "", ["b"], "lost"), 112)
     assert attempt(journal, 2, [4], 120, ["c"]).record.incidents[-1].moved_to == ("c",)
 
@@ -479,7 +483,10 @@ def test_a_quarantine_is_a_failure_of_its_host():
 
 
 def test_a_launch_that_does_not_train_stays_at_the_jobs_step():
-    records = [attempt(Journal("1"), 0, [1, 50], 100).record, attempt(Journal("2"), 0, [], 200).record]
+    records = [
+        attempt(RecordBuilder("1"), 0, [1, 50], 100).record,
+        attempt(RecordBuilder("2"), 0, [], 200).record,
+    ]
     assert [(each.first_step, each.step) for each in build_report("", records).launches] == [
         (0, 50),
         (50, 50),
@@ -487,7 +494,10 @@ def test_a_launch_that_does_not_train_stays_at_the_jobs_step():
 
 
 def test_the_steps_after_a_lost_writers_last_record_are_not_lost():
-    first, spare = attempt(Journal("1"), 0, [1, 2], 100), attempt(Journal("2"), 1, [6, 7], 130, "cb")
+    first, spare = (
+        attempt(RecordBuilder("1"), 0, [1, 2], 100),
+        attempt(RecordBuilder("2"), 1, [6, 7], 130, "cb"),
+    )
     assert spare.merge(first.record)
     report = build_report("", [spare.record])
     (one,) = report.incidents
@@ -496,7 +506,7 @@ def test_the_steps_after_a_lost_writers_last_record_are_not_lost():
 
 @pytest.mark.parametrize(("idle_s", "expected"), [(29.9, {"stalls": 29}), (14, {"stalls": 14}), (1, {})])
 def test_without_replicas_a_stall_is_lost_but_a_declared_pause_is_not(idle_s, expected):
-    journal = attempt(Journal("1"), 0, range(1, 21), 100)
+    journal = attempt(RecordBuilder("1"), 0, range(1, 21), 100)
     journal.stepped(20, 120 + idle_s, idle_s)
     journal.stepped(21, 150)
     assert lost(build_report("", [journal.record])) == expected
@@ -513,7 +523,7 @@ def test_a_stall_that_the_user_stops_remains_the_root_cause(waiting):
 
 
 def test_hangs_at_one_line_are_one_root_cause():
-    journal = Journal("1")
+    journal = RecordBuilder("1")
     for number, line in enumerate(["", "t.py:17 in main"]):
         text = f"no step for 3{number} s; it is in main (t.py:17) (stacks: logs/{number}/stacks.txt)"
         attempt(journal, number, [1], 100 + 40 * number)

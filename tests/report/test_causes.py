@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.report.journal import Journal, described
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind
 
@@ -22,7 +22,7 @@ from procguard.wire.feed_messages import EventKind
     ],
 )
 def test_a_group_shows_the_numbers_that_its_causes_share(texts, causes):
-    journal = Journal("token")
+    journal = RecordBuilder("token")
     for number, text in enumerate(texts):
         journal.started(number, ["a"], 1e9 + 10 * number)
         journal.stepped(number + 1, 1e9 + 10 * number + 1)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.console.events import Diagnosed, Interrupted, Raised, Started, Stepped
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.console.replicas import ReplicaLines
 from procguard.report.console.wording import Errors
 from procguard.report.console.workers import WorkerLines
-from procguard.report.journal import Journal, described
 from procguard.report.record import Incident
 from procguard.system.text import abridge
 from procguard.wire.feed_messages import EventCause, EventKind
@@ -138,7 +138,7 @@ def test_a_late_line_does_not_claim_that_a_failed_replica_continues():
 
 
 def test_the_time_to_catch_up_is_the_records_and_includes_a_failed_workers_slow_exit():
-    console, journal = WorkerLines(Errors()), Journal("token")
+    console, journal = WorkerLines(Errors()), RecordBuilder("token")
     journal.started(0, [], 100)
     for step in (256, 257):
         journal.stepped(step, step - 155)

@@ -7,11 +7,11 @@ from itertools import pairwise
 import pytest
 
 from procguard.report import corrections, history
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.facts import Facts, Saved
-from procguard.report.journal import Journal, described
 from procguard.report.record import LaunchRecord, NodeEvent
-from procguard.report.stand_in import StandIn
 from procguard.report.totals import build_report
+from procguard.report.writer_lease import WriterLease
 from procguard.wire.feed_messages import EventCause, EventKind
 from tests.report.test_accounting import attempt, lost
 
@@ -19,7 +19,7 @@ B_IS_LOST = described(EventKind.FAILURE, "", ["b"], "lost")._replace(cause=Event
 
 
 def trained(token="1"):
-    return attempt(Journal(token), 0, range(1, 22), 100, "abc")
+    return attempt(RecordBuilder(token), 0, range(1, 22), 100, "abc")
 
 
 def test_the_steps_between_two_polls_hide_neither_the_rollback_nor_the_detection():
@@ -32,14 +32,14 @@ def test_the_steps_between_two_polls_hide_neither_the_rollback_nor_the_detection
 
 
 def test_an_incident_has_one_key_on_all_nodes():
-    journals = trained("1"), attempt(Journal("2"), 0, [], 100, "abc")
+    journals = trained("1"), attempt(RecordBuilder("2"), 0, [], 100, "abc")
     for journal in journals:
         journal.add(B_IS_LOST, 130)
     assert len({each.record.incidents[0].key for each in journals}) == 1
 
 
 def test_a_writer_that_returns_under_its_name_blames_no_other_host():
-    returned = attempt(Journal("2"), 1, [22], 130, "abc")
+    returned = attempt(RecordBuilder("2"), 1, [22], 130, "abc")
     assert returned.merge(trained().record)
     assert returned.record.host_failures == {"a": 1}
 
@@ -84,7 +84,7 @@ def test_unsaved_steps_are_lost_once():
     corrections.set_final_step(record := trained().record, 21, 16, 122)
     report = build_report("", [record])
     assert (report.step, report.steps_lost, report.goodput) == (16, 5, 0.75)
-    assert build_report("", [record, attempt(Journal("2"), 0, [17], 200).record]).steps_lost == 5
+    assert build_report("", [record, attempt(RecordBuilder("2"), 0, [17], 200).record]).steps_lost == 5
 
 
 def test_the_history_of_a_month_is_bounded_and_keeps_each_small_rollback():
@@ -117,13 +117,13 @@ def test_a_loss_during_a_restart_is_not_dated_at_its_detection():
 def test_the_steps_beyond_the_checkpoint_of_a_failed_job_are_lost_once():
     record = crashed().record
     record.outcome, record.facts = "failed", Facts(checkpoint=Saved(19, 122))
-    for launches in [record], [record, attempt(Journal("2"), 0, [20], 200).record]:
+    for launches in [record], [record, attempt(RecordBuilder("2"), 0, [20], 200).record]:
         report = build_report("", launches)
         assert report.steps_lost == report.incidents[0].steps_lost == 2
 
 
 def test_of_two_stand_ins_the_last_to_write_continues():
-    nodes, stored = [StandIn(6), StandIn(6)], LaunchRecord(updated_at=1)
+    nodes, stored = [WriterLease(6), WriterLease(6)], LaunchRecord(updated_at=1)
     for now, expected in (100, False), (105, False), (106, True):
         assert [each.should_write(stored, now) for each in nodes] == [expected] * 2
     for at, each in enumerate(nodes, 106):

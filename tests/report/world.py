@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from procguard.report.journal import Journal, described
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.live.account import account_of
 from procguard.wire.feed_messages import EventKind
 
 
 class World:
     def __init__(self):
-        self.journal, self.now, self.attempt, self.idle_s = Journal("token"), 1000.0, -1, 0.0
+        self.journal, self.now, self.attempt, self.idle_s = RecordBuilder("token"), 1000.0, -1, 0.0
         self.restart()
 
     def restart(self):

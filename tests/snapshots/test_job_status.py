@@ -18,8 +18,8 @@ from procguard.cli.status_and_kill import status
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.lighthouse.lease import append_lease
 from procguard.report import store
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.facts import Awaited, Facts, Saved
-from procguard.report.journal import Journal, described
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.wire.feed_messages import EventKind
 from procguard.wire.lease_record import LEASE_DIRECTORY, LeaseRecord
@@ -34,7 +34,7 @@ def tolerant_of_load(monkeypatch):
 
 def record(place, *, age_s=0, outcome=None, serial=1, name=FIRST, **facts):
     """Store a launch with one step per second, which has gone back from step 10 to step 8."""
-    journal, at = Journal("token"), time.time() - age_s - 30
+    journal, at = RecordBuilder("token"), time.time() - age_s - 30
     journal.started(0, ["a", "b"], at)
     for step in range(1, 11):
         journal.stepped(step, at + step)

@@ -17,9 +17,9 @@ from procguard.cli.failures import report
 from procguard.errors import UsageError
 from procguard.report import store
 from procguard.report import writer as writers
+from procguard.report.builder import described
 from procguard.report.facts import Facts
 from procguard.report.failed_start import record_failed_start
-from procguard.report.journal import described
 from procguard.report.live.account import account_of
 from procguard.report.live.alerts import SETTLE_S, Alerts
 from procguard.report.recorder import Recorder

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from procguard.report.builder import RecordBuilder, described
 from procguard.report.facts import Facts, Saved
-from procguard.report.journal import Journal, described
 from procguard.report.page import render_page
 from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind
@@ -25,7 +25,7 @@ HOSTILE = [
 
 @pytest.mark.parametrize("width", [1440, 390])
 def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_path, width):
-    journal, hosts = Journal("token"), [f"\u202e{each}\x1b" for each in HOSTILE]
+    journal, hosts = RecordBuilder("token"), [f"\u202e{each}\x1b" for each in HOSTILE]
     for number in range(len(hosts) + 1):
         at = 1e9 + 10 * number
         journal.started(number, hosts, at)
@@ -81,7 +81,7 @@ def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_p
 
 @pytest.mark.parametrize("width", [1440, 390])
 def test_400_incidents_are_counted_per_period_and_leave_the_steps_visible(browser, tmp_path, width):
-    journal, hosts = Journal("token"), [f"node-{number}" for number in range(4)]
+    journal, hosts = RecordBuilder("token"), [f"node-{number}" for number in range(4)]
     for number in range(400):
         at = 1e9 + 5000 * number + 15 * number**2
         journal.started(number, hosts, at)

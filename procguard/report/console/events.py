@@ -1,4 +1,8 @@
-"""What the launcher knows about its groups and their workers."""
+"""What the launcher knows about its groups and their workers.
+
+A *group* is the workers of one ``torch.distributed`` world on this node, and an *attempt* is one start of
+them. The group's agent sends these events to ``LaunchConsole``, which logs and records them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Feeds ``ReplicaLines`` with the events of a node's groups and the job's incidents."""
+"""Feeds ``ReplicaLines`` with the events of a node's groups and the job's incidents.
+
+It is used in a job with replicas, where a *group* is one replica's workers on this node. The groups' events
+also go to the ``Recorder``, through which the other nodes learn the cause of a failure.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ DIVERGED = "Replicas diverged during training"
 
 
 class GroupConsole:
-    """``replicas`` are those on this node."""
+    """Logs what happens to a job's replicas. ``replicas`` names those on this node."""
 
     def __init__(self, console: LaunchConsole, recorder: Recorder, replicas: Collection[str]) -> None:
         self._console = console
@@ -40,7 +44,10 @@ class GroupConsole:
         self._events.append((replica, event))
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
-        """While the job or this node stops on request, departures are left to the last line."""
+        """Handle the queued events, and log the lines that are due.
+
+        While the job or this node stops on request, departures are left to the last line.
+        """
         now = time.monotonic()
         self._is_stopping = is_stopping
         self._read_events(now)

@@ -1,4 +1,8 @@
-"""Logs a launch from its first line to its last, and passes its events to the job's record."""
+"""Logs a launch from its first line to its last, and passes its events to the job's record.
+
+The launcher calls ``open`` for the first line, ``add`` for each event of its workers, ``finish_report``, and
+``close`` for the last line. Meanwhile, it sets the public attributes, from which that line is composed.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ from typing import Literal
 
 from procguard.exit_codes import DONE
 from procguard.process.stop_signals import signal_as_sent
+from procguard.report.builder import described
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
-from procguard.report.journal import described
 from procguard.report.live.settings import Contact
 from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder, Summary
@@ -56,14 +60,15 @@ class LaunchConsole:
         """Whether the job can have other nodes."""
         self.start_error = ""
         """Why the rendezvous has failed."""
-        self.step = self.failures = 0
+        self.step = 0
+        self.failures = 0
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
         self.saved_step: int | None = None
         """That step if the snapshot was saved. Workers that were killed may have trained beyond it."""
         self.closing_remarks: list[str] = []
         self._warnings: dict[str, str] = {}
-        self._is_framed = is_command
+        self._is_command = is_command
         self._relay = relay
         self._opening_remarks: list[str] = []
         self._opened_at: float | None = None
@@ -76,7 +81,7 @@ class LaunchConsole:
 
     def remark(self, text: str) -> None:
         """Add a sentence to the first line, or log it if no first line will follow."""
-        if self._is_framed and self._opened_at is None:
+        if self._is_command and self._opened_at is None:
             self._opening_remarks.append(text)
         else:
             _log.warning("%s", text)
@@ -90,7 +95,7 @@ class LaunchConsole:
 
     def open(self, text: str, command: str = "") -> None:
         """Log the first line, once. It ends with ``command``, so that the user can copy it."""
-        if self._is_framed and self._opened_at is None:
+        if self._is_command and self._opened_at is None:
             self._opened_at = time.monotonic()
             hint = f" Inspect the job with: {command}" if command else ""
             _log.warning("%s%s", sentences(text, *self._opening_remarks), hint)
@@ -162,9 +167,9 @@ class LaunchConsole:
         if has_left and not (outcome == "stopped" and summary and summary.is_stored):
             log_lines([leaving_line(step, duration_s, *remarks, is_error=outcome == "failed")])
             return
-        failures, goodput, report = (
-            (summary.failures, summary.goodput, summary.report) if summary else (0, None, "")
-        )
+        failures = summary.failures if summary else 0
+        goodput = summary.goodput if summary else None
+        report = summary.report if summary else ""
         if summary and summary.is_stored:  # the same on all nodes
             duration_s = summary.duration_s
         else:
@@ -186,7 +191,9 @@ class LaunchConsole:
         log_lines([last_line(verb, step, duration_s, failures, goodput, report, *remarks)])
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:
-        return "finished" if exit_code == DONE else "stopped" if self.is_stopped else "failed"
+        if exit_code == DONE:
+            return "finished"
+        return "stopped" if self.is_stopped else "failed"
 
 
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:

@@ -27,6 +27,12 @@ _DIVERGENCE_HINT = "If part of the state is specific to each replica, list its k
 
 @dataclass
 class _Entry:
+    """One line that is due at ``print_at``, or earlier once both sources have reported.
+
+    ``incident`` is the lighthouse's report, and ``local`` is the agent's. ``sequel`` states whether the
+    replica restarts. ``has_error_line`` means that an error that ProcGuard raised has been printed for it.
+    """
+
     replica: str
     print_at: float
     incident: Incident | None = None
@@ -48,7 +54,10 @@ class _Entry:
 
 
 class ReplicaLines:
-    """``own`` holds the replicas on this node, whose name is ``host``."""
+    """Turns the job's incidents and this node's events into one line per failure and per recovery.
+
+    ``own`` holds the replicas on this node, whose name is ``host``.
+    """
 
     def __init__(self, own: Collection[str], host: str, errors: Errors) -> None:
         self._own = own
@@ -140,12 +149,16 @@ class ReplicaLines:
         return lines
 
     def _held_failures(self, replica: str) -> list[_Entry]:
-        """A replica can fail again before both sources have reported, so reports pair up in order."""
+        """Return the replica's failures whose lines are not printed yet, oldest first.
+
+        A replica can fail again before both sources have reported, so reports pair up in order.
+        """
         own = (held for held in self._held if held.replica == replica)
         return [held for held in own if not held.incident or held.incident.kind == "failure"]
 
     def _open(self, replica: str, print_at: float) -> _Entry:
-        entry = self._latest[replica] = _Entry(replica, print_at)
+        entry = _Entry(replica, print_at)
+        self._latest[replica] = entry
         self._held.append(entry)
         return entry
 
@@ -162,7 +175,7 @@ class ReplicaLines:
             # Another node's exception is followed by its diagnosis, and often by the same exception here.
             has_exited = incident.cause_kind is EventCause.EXIT_CODE
             waits = incident.replica in self._own or has_exited or self._repeats_error(incident)
-            entry = self._open(incident.replica, now + SECOND_SOURCE_WAIT_S * waits)
+            entry = self._open(incident.replica, now + SECOND_SOURCE_WAIT_S if waits else now)
         entry.incident = incident
 
     def _repeats_error(self, incident: Incident | None) -> bool:
@@ -178,6 +191,7 @@ class ReplicaLines:
         ]
 
     def _release(self, now: float, is_ending: bool) -> Iterator[Line]:
+        """Yield the lines of the held entries that are complete or due, in order."""
         while self._held and (self._held[0].is_complete or now >= self._held[0].print_at):
             entry = self._held.pop(0)
             entry.is_printed = True
@@ -189,12 +203,14 @@ class ReplicaLines:
             if is_ending and is_departure and not has_failed:
                 continue  # the last line states the stop
             was_terminated = entry.local is not None and entry.local.was_terminated
-            self.failures += has_failed and not (is_departure and was_terminated)
+            if has_failed and not (is_departure and was_terminated):
+                self.failures += 1
             continues = bool(entry.incident and _can_train(entry.incident) and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
             has_raised = entry.has_error_line or entry.replica in self._raised
             if continues or not (has_raised or self._repeats_error(entry.incident)):
-                self._is_error_current &= not continues
+                if continues:
+                    self._is_error_current = False
                 yield self._failure_line(entry, is_ending)
 
     def _failure_line(self, entry: _Entry, is_ending: bool) -> Line:

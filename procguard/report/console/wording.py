@@ -56,10 +56,17 @@ def event_line(step: int | None, *parts: str, details: str = "") -> Line:
 def last_line(
     verb: str, step: int, duration_s: float, failures: int, goodput: float | None, report: str, *remarks: str
 ) -> Line:
-    """``verb`` is "Finished", "Stopped", "Failed" or ``LEFT``."""
+    """Return the line that sums up a launch.
+
+    ``verb`` is "Finished", "Stopped", "Failed" or ``LEFT``.
+    """
     where = f" at step {step}" if step else ""
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
-    figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
+    figures = []
+    if failures:
+        figures.append(counted(failures, "failure"))
+    elif verb != "Failed":
+        figures.append("No failures")
     if goodput is not None and step:
         figures.append(f"{format_goodput(goodput)} goodput")
     text = sentences(head, ", ".join(figures), *remarks)
@@ -93,11 +100,11 @@ class Errors:
         return [Line(f"{text} (traceback: {printable(error.log)})" if error.log else text, is_error=True)]
 
     def has_printed(self, error: str) -> bool:
-        """``error`` has the form "Type: message"."""
+        """Return whether the message of ``error``, which has the form "Type: message", was printed."""
         return error.partition(": ")[2].partition("\n")[0] in filter(None, self._messages)
 
     def forget(self) -> None:
-        """Call this after a recovery, when the same error would be a new event."""
+        """Allow all errors to be printed again. After a recovery, the same error is a new event."""
         self._printed.clear()
 
     def shorten(self, text: str) -> str:

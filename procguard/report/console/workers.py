@@ -1,9 +1,14 @@
-"""The lines of a job in which all workers restart after a failure, as with torchrun. No I/O."""
+"""The lines of a job in which all workers restart after a failure, as with torchrun. No I/O.
+
+A failure, its diagnosis and the restart are separate events. The failure is held back briefly, so that one
+line can state all three. Another line follows once training has passed the interrupted step.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from math import inf
+from typing import NamedTuple
 
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import Errors, Line, event_line
@@ -13,31 +18,38 @@ DIAGNOSIS_WAIT_S = 2.0
 """How long a failure's line waits for the root cause and the restart, in order to state all three."""
 
 
+class _Setback(NamedTuple):
+    step: int
+    earlier_loss_s: float
+
+
 class WorkerLines:
+    """Turns the events of this node's workers into lines for ``LaunchConsole``."""
+
     def __init__(self, errors: Errors) -> None:
         self._errors = errors
         self._restarts: int | None = None
         self._pending: Interrupted | None = None
         self._print_at = inf
-        self._action = ""
+        self._restart_text = ""
         self._unreported_hosts: set[str] = set()
         self._owes_cause = False
-        self._setback: tuple[int, float] | None = None
+        self._setback: _Setback | None = None
         """The earliest interrupted step that training has not passed again, and the loss before it."""
         self._is_running = False
 
     def step(self, event: GroupEvent | None, now: float, lost_s: float = 0.0) -> list[Line]:
         """Return the lines to print, given the job's lost time so far. Pass None periodically."""
         lines = list(self._apply(event, now, lost_s))
-        is_complete = self._action and not (self._pending and self._pending.awaits_diagnosis)
+        is_complete = self._restart_text and not (self._pending and self._pending.awaits_diagnosis)
         return lines + self.flush() if is_complete or now >= self._print_at else lines
 
     def flush(self) -> list[Line]:
         """Return the line that is being held back, if any."""
         failure = self._pending
-        action = self._action
+        action = self._restart_text
         self._pending = None
-        self._action = ""
+        self._restart_text = ""
         self._print_at = inf
         if failure is None:
             return [event_line(None, action)] if action else []
@@ -45,14 +57,14 @@ class WorkerLines:
         return [event_line(failure.step, self._errors.shorten(failure.text), action, details=failure.details)]
 
     def discard_last_failure(self) -> None:
-        """Call this if the final error report describes the failure instead."""
-        if not self._action:
+        """Drop a held failure that no restart follows, because the final error report describes it."""
+        if not self._restart_text:
             self._pending = None
 
     def discard_termination(self) -> None:
         if self._pending and self._pending.was_terminated:
             self._pending = None
-            self._action = ""
+            self._restart_text = ""
 
     def _apply(self, event: GroupEvent | None, now: float, lost_s: float) -> Iterator[Line]:
         match event:
@@ -66,7 +78,7 @@ class WorkerLines:
                 self._unreported_hosts -= {*event.hosts}
                 self._print_at = now if event.is_hang else now + DIAGNOSIS_WAIT_S
                 if event.step is not None:
-                    self._setback = self._setback or (event.step, lost_s)
+                    self._setback = self._setback or _Setback(event.step, lost_s)
             case Lost():
                 if event.is_cause:  # a diagnosis that names a culprit is still worth a line
                     self._pending = None
@@ -83,9 +95,9 @@ class WorkerLines:
             case Diagnosed() if event.text and self._owes_cause and self._is_running:
                 self._owes_cause = False
                 yield event_line(None, f"Cause of the restart: {self._errors.shorten(event.text)}")
-            case Stepped() if self._is_running and self._setback and event.step > self._setback[0]:
+            case Stepped() if self._is_running and self._setback and event.step > self._setback.step:
                 yield from self.flush()
-                cost_s = max(0.0, lost_s - self._setback[1])
+                cost_s = max(0.0, lost_s - self._setback.earlier_loss_s)
                 self._setback = None
                 self._errors.forget()
                 yield event_line(event.step, f"training has caught up after {format_duration(cost_s)}")
@@ -96,14 +108,14 @@ class WorkerLines:
             self._setback = None
             self._unreported_hosts = set()
         if self._restarts is not None and event.restarts > self._restarts:
-            self._action = f"Starting restart {event.restarts}"
+            self._restart_text = f"Starting restart {event.restarts}"
             if event.max_restarts is not None:
-                self._action += f" of {event.max_restarts}"
+                self._restart_text += f" of {event.max_restarts}"
         elif self._restarts is not None:
-            self._action = "Restarting all workers (not counted toward --max-restarts)"
+            self._restart_text = "Restarting all workers (not counted toward --max-restarts)"
         # Several nodes can leave together, and only the first one interrupts the attempt.
         if gone := sorted(self._unreported_hosts - {*event.hosts}):
-            self._action += f" without {join_names(gone)}"
+            self._restart_text += f" without {join_names(gone)}"
         self._restarts = event.restarts
         self._is_running = True
         self._unreported_hosts = {*event.hosts}

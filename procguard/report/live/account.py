@@ -1,4 +1,8 @@
-"""Renders a launch's record as an ``Account``. No I/O."""
+"""Renders a launch's record as an ``Account``. No I/O.
+
+An *account* is the summary of a running job that the dashboard, the metrics and the alerts use. It is small
+enough to be sent to the lighthouse in one message.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,8 @@ from collections import Counter
 
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
 from procguard.report.accounting import closed
+from procguard.report.builder import STALL_STEPS
 from procguard.report.console.wording import on_hosts, predicate
-from procguard.report.journal import STALL_STEPS
 from procguard.report.record import Incident, LaunchRecord, goodput
 from procguard.system.progress import WARMUP_STEPS
 from procguard.system.text import format_duration, printable
@@ -30,7 +34,10 @@ def account_of(
     has_replicas: bool = False,
     expects_steps: bool = True,
 ) -> Account:
-    """``idle_s`` is how long the workers of a job without replicas have made no progress."""
+    """Return the account of a launch as of the record's last update.
+
+    ``idle_s`` is how long the workers of a job without replicas have made no progress.
+    """
     facts = record.facts
     checkpoint = record.facts.checkpoint
     incidents = [incident for incident in record.all_incidents if _is_listed(incident, record)]
@@ -68,12 +75,16 @@ def account_of(
 
 
 def _is_listed(incident: Incident, record: LaunchRecord) -> bool:
-    """As in the console, the job's end stands for the departures that are part of it."""
+    """Return whether the account shows this incident.
+
+    As in the console, the job's end stands for the departures that are part of it.
+    """
     is_part_of_end = record.outcome in ("finished", "stopped") and incident.back_s is None
     return not (incident.is_superseded or (incident.kind == "departure" and is_part_of_end))
 
 
 def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[AccountState, str]:
+    """Return the job's state, and a text that explains it."""
     unresolved = [
         incident for incident in record.incidents if incident.back_s is None and _is_listed(incident, record)
     ]
@@ -95,18 +106,18 @@ def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[Ac
     return AccountState.TRAINING, waiting
 
 
-def _incident(each: Incident) -> AccountIncident:
+def _incident(incident: Incident) -> AccountIncident:
     return AccountIncident(
-        each.key,
-        each.kind,
-        each.at,
-        each.step,
-        each.replica,
-        each.hosts[:CULPRITS_MAX],
-        _shown(_describe(each)),
-        each.back_s,
-        each.steps_lost,
-        each.share_s,
+        incident.key,
+        incident.kind,
+        incident.at,
+        incident.step,
+        incident.replica,
+        incident.hosts[:CULPRITS_MAX],
+        _shown(_describe(incident)),
+        incident.back_s,
+        incident.steps_lost,
+        incident.share_s,
     )
 
 

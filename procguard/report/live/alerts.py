@@ -1,4 +1,8 @@
-"""Decides which alerts an account calls for. No I/O."""
+"""Decides which alerts an account calls for. No I/O.
+
+An *account* is the launcher's summary of its job, and an *alert* is a post to a webhook. An alert has the
+same key on every call, with which ``publisher`` posts it only once.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,8 @@ from collections.abc import Mapping
 from zlib import crc32
 
 from procguard.lighthouse.health.progress import STALL_FLOOR_S
+from procguard.report.builder import STALL_STEPS
 from procguard.report.console.wording import counted, format_goodput, sentences
-from procguard.report.journal import STALL_STEPS
 from procguard.wire.account_messages import END, Account, AccountIncident, AccountState, Alert
 from procguard.wire.messages import clipped
 
@@ -28,6 +32,8 @@ HARMLESS_TOPICS = ("nodes", "stragglers")
 
 
 class Alerts:
+    """Derives alerts from a job's incidents, once their diagnosis has had time to arrive."""
+
     def __init__(self) -> None:
         self._seen_at: dict[str, float] = {}
 
@@ -81,14 +87,20 @@ def risk_alerts(account: Account, warnings: Mapping[str, str]) -> list[Alert]:
 
 
 def lacks_steps(account: Account) -> bool:
-    """A node that cannot query its peers assumes that they make progress, so it never shows a stall."""
+    """Return whether the last commit is so old that the job may be stalled.
+
+    A node that cannot query its peers assumes that they make progress, so it never shows a stall.
+    """
     if account.committed_at is None or account.step_s is None:
         return False
     return account.at - account.committed_at > max(STALL_FLOOR_S, STALL_STEPS * account.step_s)
 
 
 def unreachable_alert(account: Account, attempt: str, host: str) -> Alert:
-    """Blame no host: a node cannot tell on which side the network has failed."""
+    """Return the alert for a stall during which ``host`` cannot reach the lighthouse.
+
+    Blame no host: a node cannot tell on which side the network has failed.
+    """
     return _incident_alert(
         account, _stall(account, attempt, f"no progress, and {host} cannot reach the lighthouse")
     )
@@ -99,9 +111,10 @@ def _stall(account: Account, attempt: str, text: str) -> AccountIncident:
 
 
 def _incident_alert(account: Account, incident: AccountIncident) -> Alert:
+    without_replicas, with_replicas = _EVENTS[incident.kind]
     return Alert(
         incident.key,
-        _EVENTS[incident.kind][account.has_replicas],
+        with_replicas if account.has_replicas else without_replicas,
         clipped(sentences(f"Job {account.job_id}{_at_step(incident.step)}: {incident.text}")),
         account.job_id,
         incident.step,

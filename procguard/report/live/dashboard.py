@@ -28,6 +28,8 @@ LOG = ("procguard-run: %(message)s", "info")
 
 
 class Published(msgspec.Struct):
+    """The content of the dashboard's file. ``account`` is the launcher's summary of its job."""
+
     account: Account
     written_at: float
     """In monotonic seconds, which all processes of a host share."""
@@ -47,7 +49,7 @@ def read_published(path: Path) -> Published | None:
 
 
 class Dashboard:
-    """Create this before the workers start."""
+    """The launcher's handle to the dashboard's process. Create it before the workers start."""
 
     def __init__(self, settings: Monitoring) -> None:
         self._settings = settings
@@ -63,7 +65,7 @@ class Dashboard:
         return self._file is not None
 
     def start(self, wait_s: float = 0.0) -> None:
-        """Raises ``ConfigError`` if the dashboard cannot be served."""
+        """Open the port and start the process. Raises ``ConfigError`` if that fails."""
         host = self._settings.http_host
         port = self._settings.http_port
         option = "PROCGUARD_LIGHTHOUSE_HTTP_PORT" if self._settings.is_port_inherited else "--http-port"

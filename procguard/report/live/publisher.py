@@ -2,6 +2,10 @@
 
 If the job has a lighthouse, that picks one launcher as the *reporter* and grants each alert once. Otherwise
 the launcher that writes the record posts the alerts.
+
+The *account* is a summary of the job's record, and an *alert* is a post to the webhook. Every ``INTERVAL_S``,
+the thread reports to the lighthouse, posts the alerts that its *receipt* grants, and updates the dashboard.
+If the lighthouse is unreachable, the reporter or its *deputy* posts a stall or the job's end without a grant.
 """
 
 from __future__ import annotations
@@ -76,9 +80,10 @@ class Publisher:
         self._observer: Observer | None = None
         self._contact = console.lighthouse
         self._receipt: AccountReceipt | None = None
-        """The latest one."""
+        """The lighthouse's latest receipt."""
         self._answered_at = time.monotonic()
-        self._is_lighthouse_old = self._has_warned = False
+        self._is_lighthouse_old = False
+        self._has_warned = False
         self._alerts = Alerts()
         self._posted: dict[str, None] = {}
         self._delivered: dict[str, None] = {}
@@ -108,7 +113,10 @@ class Publisher:
             self._thread.join(END_WAIT_S + 4 * ANSWER_S)
 
     def close(self) -> None:
-        """Call this last. Only the end of the job, which leaves nothing to delay, waits for the webhook."""
+        """Close the webhook and the dashboard.
+
+        Call this last. Only the end of the job, which leaves nothing to delay, waits for the webhook.
+        """
         if self._webhook is not None:
             if END in self._posted:
                 self._webhook.flush(FLUSH_S)
@@ -134,7 +142,9 @@ class Publisher:
                 self._observer.close()
 
     def _has_audience(self) -> bool:
-        if self._contact is not (contact := self._console.lighthouse) and not self._settings.is_one_replica:
+        """Switch to the console's current lighthouse, and return whether anything receives the account."""
+        contact = self._console.lighthouse
+        if self._contact is not contact and not self._settings.is_one_replica:
             if self._observer is not None:
                 self._observer.close()
             self._contact = contact
@@ -142,7 +152,7 @@ class Publisher:
         return bool(self._dashboard or self._webhook or (self._contact and self._contact.is_separate))
 
     @property
-    def _has_arbiter(self) -> bool:
+    def _needs_grants(self) -> bool:
         return self._contact is not None and not self._is_lighthouse_old
 
     @property
@@ -158,7 +168,9 @@ class Publisher:
             return False
         return silent_s > (REPORTER_CUT_OFF_S if receipt.is_reporter else DEPUTY_CUT_OFF_S)
 
-    def _publish(self, outcome: Outcome | None, *, posts_unasked: bool = False) -> AccountReceipt | None:
+    def _publish(
+        self, outcome: Outcome | None, *, posts_without_grant: bool = False
+    ) -> AccountReceipt | None:
         """Publish the account once. Return the lighthouse's receipt, if it has sent one."""
         record = self._record(outcome)
         account = account_of(
@@ -183,14 +195,14 @@ class Publisher:
             alert for alert in due if alert.key not in self._delivered and alert.key not in self._posted
         ]
         receipt = None
-        if self._has_arbiter and not posts_unasked:
+        if self._needs_grants and not posts_without_grant:
             standing = Standing.WRITER if self._is_writer else Standing(bool(record.feeds))
             receipt = self._report(standing, account, alerts, is_leaving)
         if receipt is not None:
             self._post([alert for alert in alerts if alert.key in receipt.granted], is_down=is_down)
             self._delivered |= dict.fromkeys(receipt.delivered)
             account = receipt.account or account
-        elif posts_unasked or (self._is_writer and not self._has_arbiter):
+        elif posts_without_grant or (self._is_writer and not self._needs_grants):
             self._post(alerts, is_down=is_down)
         elif (
             self._is_cut_off
@@ -205,6 +217,7 @@ class Publisher:
         return receipt
 
     def _record(self, outcome: Outcome | None) -> LaunchRecord:
+        """Note the outcomes of the finished posts, and return a copy of the launch's record."""
         recorder = self._recorder
         while not self._deliveries.empty():
             key, was_accepted = self._deliveries.get()
@@ -263,7 +276,7 @@ class Publisher:
                 return
             time.sleep(LAST_INTERVAL_S)
         if self._posts_end_unasked(was_silent):
-            self._publish(self._outcome, posts_unasked=True)
+            self._publish(self._outcome, posts_without_grant=True)
 
     def _posts_end_unasked(self, was_silent: bool) -> bool:
         """Return whether this launcher posts the end although no lighthouse has granted that."""
@@ -279,7 +292,8 @@ class Publisher:
     ) -> AccountReceipt | None:
         may_report = standing is Standing.WRITER or self._receipt is None or self._receipt.is_reporter
         if standing is Standing.WAITING and account.state is AccountState.FINISHED:
-            alerts, self._delivered[END] = [], None  # the nodes that trained know the figures
+            alerts = []
+            self._delivered[END] = None  # the nodes that trained know the figures
         report = AccountReport(
             0,
             standing,

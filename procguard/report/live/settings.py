@@ -21,7 +21,9 @@ class Contact(NamedTuple):
 
 @dataclass(frozen=True)
 class Monitoring:
-    """A setting is *inherited* if it comes from a lighthouse's environment variable.
+    """The launcher's settings for its dashboard and its webhook.
+
+    A setting is *inherited* if it comes from a lighthouse's environment variable.
 
     Attributes:
         name: the job's name, unless its lighthouse has a meaningful one.

@@ -1,9 +1,18 @@
-"""One launcher's copy of a launch's record, which it can merge with the stored one. Does no I/O."""
+"""Builds one launcher's copy of a launch's record from events. Does no I/O.
+
+``Recorder`` supplies the events, and ``accounting`` applies them. With replicas, they come from the
+lighthouse's *feed*. Without replicas, the launcher makes a feed of its own from its workers' starts and
+steps, in which the job is one member with an empty name. An *attempt* is one start of those workers.
+
+The builder also keeps the recent events. A launcher that has joined late can therefore load the stored
+record, and replay on it what it has seen since.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -40,7 +49,12 @@ def _remaining_hosts(record: LaunchRecord) -> list[str]:
     return [host for host in hosts if not any(host in absence.hosts for absence in absences)]
 
 
-class Journal:
+class Cursor(NamedTuple):
+    feed: str
+    position: int
+
+
+class RecordBuilder:
     """Takes events from the lighthouse's feed or, in a job without replicas, from the agent.
 
     Attributes:
@@ -50,30 +64,37 @@ class Journal:
 
     def __init__(self, token: str) -> None:
         self.record = LaunchRecord()
-        self.cursor = ("", 0)
+        self.cursor = Cursor("", 0)
         self.is_inherited = False
         self._token = token
         self._is_renumbered = False
         """Whether attempt 0 continues a launch, because all nodes that knew the count were lost."""
         self._entries: deque[Entry] = deque(maxlen=ENTRIES_MAX)
         self._commit: Entry | None = None
+        """The latest commit, unless a numbered event has followed it."""
         self._attempts: list[int] = []
+        """The first and the latest attempt that this node has started. Empty in a job with replicas."""
         self._step: int | None = None
         self._idle_s = 0.0
         """The longest idle time in the current step."""
 
     def receive(self, answer: FeedAnswer, at: float) -> None:
-        """``at`` is the time from which the answer's ages count."""
-        known = self.cursor[1] if answer.feed == self.cursor[0] else 0
+        """Apply the new events in a page of the lighthouse's feed.
+
+        ``at`` is the time from which the answer's ages count.
+        """
+        known = self.cursor.position if answer.feed == self.cursor.feed else 0
         for number, (age_s, event) in enumerate(answer.events, answer.position + 1):
             if number > known:
                 self._add(Entry(answer.feed, number, at - age_s, with_cause(event), answer.server))
         if answer.commit and self.cursor == (answer.feed, answer.position + len(answer.events)):
-            self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1], answer.server))
+            age_s, commit = answer.commit
+            self._add(Entry(answer.feed, None, at - age_s, commit, answer.server))
 
     def started(
         self, attempt: int, hosts: Sequence[str], at: float, tag: str = "", *, has_former_spare: bool = False
     ) -> None:
+        """Record a start of the workers of a job without replicas."""
         self._is_renumbered |= has_former_spare and not attempt
         self.is_inherited = False
         self.record.stalled_s = 0.0
@@ -84,6 +105,7 @@ class Journal:
         self.add(described(EventKind.JOIN, "", hosts, f"{tag}{attempt}"), at)
 
     def stepped(self, step: int, at: float, idle_s: float = 0.0, first_step: int | None = None) -> None:
+        """Record the latest step of a job without replicas, and any stall that has preceded it."""
         if self._step is None:  # only now is it known where the workers have resumed
             resumed = (step if first_step is None else max(1, min(first_step, step))) - 1
             self.add(FeedEvent(EventKind.QUORUM, resumed, replicas=1), at)
@@ -92,12 +114,15 @@ class Journal:
             self._add_stall(step, at)
         elif step > self._step:
             self._add(Entry(self._token, None, at, FeedEvent(EventKind.COMMIT, step)))
-        self._step, self._idle_s = step, max(self._idle_s, idle_s) if step == self._step else 0.0
+        self._idle_s = max(self._idle_s, idle_s) if step == self._step else 0.0
+        self._step = step
         self.record.stalled_s = self._idle_s if self._has_stalled() else 0.0
 
     def inherit(self, stored: LaunchRecord, at: float) -> str:
         """Continue a record whose nodes are all gone. Return their loss, unless it was already recorded."""
-        self.record, self.is_inherited, self.cursor = stored, True, (self._token, 0)
+        self.record = stored
+        self.is_inherited = True
+        self.cursor = Cursor(self._token, 0)
         stored.facts = replace(stored.facts, nodes=(), snapshot=None, awaited=None)
         if not (hosts := _remaining_hosts(stored)):
             return ""
@@ -124,7 +149,7 @@ class Journal:
 
     def add(self, event: FeedEvent, at: float) -> None:
         """Add an event of this launcher's own."""
-        self._add(Entry(self._token, self.cursor[1] + 1, at, event))
+        self._add(Entry(self._token, self.cursor.position + 1, at, event))
 
     def merge(self, stored: LaunchRecord) -> bool:
         """Return whether ``stored`` describes this launch. If it knows more of the past, continue it."""
@@ -145,7 +170,8 @@ class Journal:
             entries = list(self._entries)
             joined = {entry.event.text for entry in entries if entry.event.kind is EventKind.JOIN}
             if not (
-                {*own.feeds} & {*stored.feeds} or joined & {m.incarnation for m in stored.members.values()}
+                {*own.feeds} & {*stored.feeds}
+                or joined & {member.incarnation for member in stored.members.values()}
             ):
                 return False
             knows_more = stored.feeds[0] not in own.feeds or (entries[0].number or 0) > 1
@@ -164,5 +190,5 @@ class Journal:
         if self._commit is not None and self._attempts:  # the lighthouse's feed includes this commit itself
             self._entries.append(self._commit)
         self._entries.append(entry)
-        self.cursor = (entry.feed, entry.number)
+        self.cursor = Cursor(entry.feed, entry.number)
         self._commit = None

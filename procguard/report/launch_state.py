@@ -1,4 +1,8 @@
-"""What one launcher knows of its launch, which the threads of its ``Recorder`` share."""
+"""What one launcher knows of its launch, which the threads of its ``Recorder`` share.
+
+The ``builder`` holds the record that follows from the launch's events. The other attributes are known apart
+from those events, and ``current`` adds them to a copy of the record.
+"""
 
 from __future__ import annotations
 
@@ -12,30 +16,36 @@ from typing import Any
 from msgspec.structs import replace
 
 from procguard.report import corrections
+from procguard.report.builder import RecordBuilder
 from procguard.report.facts import Facts
-from procguard.report.journal import Journal
 from procguard.report.record import DELIVERED_MAX, LaunchRecord, NodeEvent, Outcome
 
 NODE_EVENTS_MAX = 100
 
 
-class Ledger:
-    """Hold ``lock`` to change the journal or a collection, and to call an ``add_`` method."""
+class LaunchState:
+    """The record of a launch, and the facts that complete it.
+
+    Hold ``lock`` to change the builder or a collection, and to call an ``add_`` method.
+    """
 
     def __init__(self, token: str) -> None:
         self.began_at = time.time()
         self.origin = time.monotonic()
-        self.journal = Journal(token)
+        """The monotonic time of ``began_at``."""
+        self.builder = RecordBuilder(token)
         self.lock = threading.Lock()
         self.warnings: dict[str, str] = {}
         self.own_facts: dict[str, Any] = {}
         self.delivered: list[str] = []
+        """The keys of the alerts that the webhook has received."""
         self.node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
         self.previous_step: int | None = None
         self.earlier_launches_s = 0.0
         self.reached_step = 0
         self.saved_step: int | None = None
         self.server: tuple[str, str] | None = None
+        """The token and host of the launcher that runs the lighthouse."""
         self.outcome: Outcome | None = None
         self.signaled_at: float | None = None
         self.ended_at: float | None = None
@@ -45,13 +55,13 @@ class Ledger:
     @property
     def facts(self) -> Facts:
         with self.lock:
-            return replace(self.journal.record.facts, **self.own_facts)
+            return replace(self.builder.record.facts, **self.own_facts)
 
     def current(self) -> LaunchRecord:
-        """Return a copy of the journal's record, with everything else that is known."""
+        """Return a copy of the builder's record, with everything else that is known."""
         with self.lock:
-            self.add_node_events(self.journal.record, is_final=False)
-            record = deepcopy(self.journal.record)
+            self.add_node_events(self.builder.record, is_final=False)
+            record = deepcopy(self.builder.record)
             if self.ended_at is not None:
                 if self.outcome == "finished":
                     corrections.add_lost_server(record, self.server, self.reached_step)
