@@ -41,7 +41,8 @@ class JobDirectory:
         self.record: LaunchRecord | None = None
         self.lease: LeaseRecord | None = None
         self._read()
-        self.changed_at = self._recorded_at = -inf
+        self.changed_at = -inf
+        self._recorded_at = -inf
 
     def refresh(self) -> None:
         before = self._version()

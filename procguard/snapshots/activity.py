@@ -25,7 +25,8 @@ class WriterActivity:
         self._directory = directory
         self._timeout_s = timeout_s
         self._is_relevant = is_relevant
-        self._began_at = self._changed_at = time.monotonic()
+        self._began_at = time.monotonic()
+        self._changed_at = self._began_at
         self._seen: dict[str, str | None] | None = None
 
     def has_stopped(self) -> bool:

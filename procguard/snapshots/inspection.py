@@ -71,10 +71,8 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
     """Describe a checkpoint. Only its manifest is verified."""
     try:
         place = directory.place_of(step)
-        time, size = (
-            directory.published_at(step),
-            sum(entry.size for entry in directory.storage.entries(place)),
-        )
+        time = directory.published_at(step)
+        size = sum(entry.size for entry in directory.storage.entries(place))
         finished = has_finished(directory, step) or (False if directory.can_record_end(step) else None)
         merits = directory.merits(step)
         return Summary(

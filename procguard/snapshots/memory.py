@@ -75,7 +75,8 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
             for group in (root / "sys/fs/cgroup" / controller / group for group in (own, *own.parents)):
                 for file in limits:
                     with suppress(OSError, ValueError):  # cgroup not mounted here, or no limit ("max")
-                        limit, stat = int((group / file).read_text()), _read_stats(group / "memory.stat")
+                        limit = int((group / file).read_text())
+                        stat = _read_stats(group / "memory.stat")
                         used = int((group / usage).read_text()) - sum(stat.get(cache, 0) for cache in caches)
                         yield limit, limit - used
 

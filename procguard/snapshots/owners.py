@@ -92,7 +92,8 @@ class Ownership:
         # Use a temporary name until the file is locked, or other processes would delete it as stale.
         temporary_path = self._path.with_suffix(".new")
         self._file = temporary_path.open("xb", buffering=0)
-        owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid(), replica, session)
+        owner = _Owner(job, socket.gethostname(), os.getpid(), replica, session)
+        _held[self._path] = owner
         try:
             self._file.write(msgspec.json.encode(owner))
             try:

@@ -108,7 +108,8 @@ class Schedule:
         self._costs: deque[float] = deque(maxlen=COST_WINDOW_SIZE)
         self._pace = Pace(overhead)
         self._copy_s = 0.0
-        self._voted_at = self._copied_at = saved_at
+        self._voted_at = saved_at
+        self._copied_at = saved_at
         self._due_at = saved_at + self._interval_s
 
     @property
@@ -192,7 +193,8 @@ class Schedule:
             self._copied_at = self._voted_at
             self._pace.copy_began(self._voted_at)
         if write_checkpoint:
-            self._buffer_being_saved, self._due_at = copy_to, self._voted_at + self._interval_s
+            self._buffer_being_saved = copy_to
+            self._due_at = self._voted_at + self._interval_s
         self._last = Plan(buffer_to_release, copy_to, write_checkpoint, mirror, drop_mirrors)
         return self._last
 
@@ -212,7 +214,9 @@ class Schedule:
         if not (agreed.lacks_memory or agreed.mirror_lacks_memory):
             return False
         had_mirrors, self._has_mirrors = self._has_mirrors, False
-        self._spare = self._mirrored = self._being_mirrored = None
+        self._spare = None
+        self._mirrored = None
+        self._being_mirrored = None
         return had_mirrors
 
     def _start_mirrors(self) -> None:

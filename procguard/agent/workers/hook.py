@@ -320,4 +320,5 @@ class StoreHost:
             self._process.wait()
         if self._control is not None:
             self._control.close()
-        self._process = self._control = None
+        self._process = None
+        self._control = None

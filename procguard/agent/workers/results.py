@@ -61,7 +61,9 @@ class RoundState:
         self._stop_began_at = inf
 
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
-        self.round, self.files, group = round_, files, self.group
+        self.round = round_
+        self.files = files
+        group = self.group
         group.workers = assign_ranks(round_, group.spec.local_world_size)
         group.group_rank = round_.group_rank
         group.group_world_size = len(round_.nodes)
@@ -72,7 +74,8 @@ class RoundState:
 
     def record_exit(self, local_rank: int, exit_: Exit, at: float) -> None:
         end = self._exits[local_rank]
-        end.exit, end.at = exit_, min(end.at, at)
+        end.exit = exit_
+        end.at = min(end.at, at)
 
     def mark_hung(self, local_rank: int, why: str, *, timer_expired: bool) -> None:
         """Record that a worker timed out, so that it is reported as failed when the agent terminates it."""

@@ -84,7 +84,9 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
         self._needs_preload = False
-        self._is_forking = self._is_ready = self._is_awaited = False
+        self._is_forking = False
+        self._is_ready = False
+        self._is_awaited = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
         self._closed = threading.Event()
@@ -175,7 +177,8 @@ class Standby:
             process.close()
 
     def _run(self) -> None:
-        previous = learned = None
+        previous = None
+        learned = None
         polls = 0
         while not self._closed.wait(POLL_S):
             if starts := self._starts:
@@ -312,9 +315,8 @@ class Standby:
                 if self._closed.is_set():
                     break
                 self._cold_start_reason = "the standby is still importing"
-                self._process = process = self._process or StandbyProcess(
-                    command, self._environment, variables
-                )
+                process = self._process or StandbyProcess(command, self._environment, variables)
+                self._process = process
                 answer = process.load(plan.request(), self._should_rest)
                 if not answer["unsafe"]:
                     self._is_ready = True

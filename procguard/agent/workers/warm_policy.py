@@ -73,10 +73,13 @@ class WarmPolicy:
         self.is_default = plan.warm_restart is None
         self.has_snapshot = False
         self.decision = Decision()
-        self._has_memory = self._is_warm = self._has_begun = False
+        self._has_memory = False
+        self._is_warm = False
+        self._has_begun = False
 
     def observe(self, facts: Facts) -> None:
-        self._facts, had_snapshot = facts, self.has_snapshot
+        self._facts = facts
+        had_snapshot = self.has_snapshot
         self.has_snapshot |= facts.has_snapshot
         may_have_standby = had_snapshot or self._is_warm or not self._has_begun
         if self._has_memory and may_have_standby:

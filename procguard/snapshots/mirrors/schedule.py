@@ -49,7 +49,8 @@ class Pace:
         self._overlapping: list[float] | None = None
         self._since_quiet = 0
         self._is_first = True
-        self._began_at = self._retry_at = -inf
+        self._began_at = -inf
+        self._retry_at = -inf
         self._step_began_at: float | None = None
 
     def step_ended(self, now: float) -> None:

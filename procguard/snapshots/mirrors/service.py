@@ -72,7 +72,8 @@ class MirrorService:
             case {"op": "pair", "session": name, "ranks": ranks, "keep": keep, "watch": watched}:
                 self.end_session()
                 self.store.expect(ranks, keep)
-                session = self._session = _Session(name)
+                session = _Session(name)
+                self._session = session
                 start_thread(
                     "procguard-mirror", self._watch, msgspec.convert(watched, resolved(Peer)), session
                 )
@@ -169,7 +170,8 @@ class MirrorService:
         try:
             while True:
                 request, (descriptor,) = channel.receive(trainer)
-                self.store.reserved_bytes, began = request["reserved_bytes"], time.monotonic()
+                self.store.reserved_bytes = request["reserved_bytes"]
+                began = time.monotonic()
                 try:
                     with closing(Slot(descriptor)) as slot:
                         held = slot.read_sealed()
@@ -180,7 +182,8 @@ class MirrorService:
                 except (OSError, Overwritten) as error:
                     if sender is not None:
                         sender.close()
-                    sender, reply = None, Reply(str(error) or type(error).__name__)
+                    sender = None
+                    reply = Reply(str(error) or type(error).__name__)
                 outcome = {"snapshot": request["snapshot"], "copy_s": time.monotonic() - began}
                 channel.send(trainer, outcome | msgspec.structs.asdict(reply))
         finally:

@@ -82,7 +82,8 @@ class MirrorStore:
         with self._lock:
             if rank not in self._expected:
                 return
-            mirrors = self._by_rank[rank] = self._by_rank.get(rank) or _RankMirrors()
+            mirrors = self._by_rank.get(rank) or _RankMirrors()
+            self._by_rank[rank] = mirrors
             mirrors.disconnect()
             mirrors.connection = connection
         while True:

@@ -176,6 +176,7 @@ def announce_directory(directory: Location, superseded: Sequence[Location] = ())
     with suppress(OSError), closing(SnapshotClient(path)) as client:
         client.announce_directory(directory, superseded)
         if isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
-            ready, deadline = report.with_suffix(messages.READY_SUFFIX), time.monotonic() + STALL_S
+            ready = report.with_suffix(messages.READY_SUFFIX)
+            deadline = time.monotonic() + STALL_S
             while report.parent.exists() and not ready.exists() and time.monotonic() < deadline:
                 time.sleep(POLL_S)

@@ -54,7 +54,8 @@ class SnapshotServer:
         self.stop_requested = False
         self.warnings: dict[str, str] = {}
         self.versions: dict[str, str] = {}
-        self.has_begun_resume = self.is_checkpoint_failing = False
+        self.has_begun_resume = False
+        self.is_checkpoint_failing = False
         self.on_restart_request: Callable[[str], None] | None = None
         self.has_request = False
         self.nan_gradients: dict[int, bool] = {}

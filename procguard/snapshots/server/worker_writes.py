@@ -17,7 +17,8 @@ class WorkerWrites:
     """Thread-safe. ``shutdown_timeout_s`` is how long the workers may take to exit."""
 
     def __init__(self, shutdown_timeout_s: float = math.inf) -> None:
-        self._timeout_s = self._warns_above_s = shutdown_timeout_s
+        self._timeout_s = shutdown_timeout_s
+        self._warns_above_s = shutdown_timeout_s
         self._progress_at = -math.inf
         self._lock = threading.Lock()
 
@@ -34,7 +35,8 @@ class WorkerWrites:
         with self._lock:
             if write_s <= self._warns_above_s:
                 return
-            self._warns_above_s = suggested_s = 10 * math.ceil(MARGIN * write_s / 10)
+            suggested_s = 10 * math.ceil(MARGIN * write_s / 10)
+            self._warns_above_s = suggested_s
         _log.warning(
             "Writing a checkpoint takes %.1f s, but --shutdown-timeout is %g s, so a preemption may lose the "
             "steps since the last checkpoint. Set --shutdown-timeout %d, and give the job a longer grace "

@@ -77,7 +77,8 @@ class SnapshotWriter:
         with self._lock:
             self._lost_ranks.update(lost)
             if self._cancel_event is None:
-                canceled = self._cancel_event = threading.Event()
+                canceled = threading.Event()
+                self._cancel_event = canceled
                 self._start(self._save, canceled, bool(lost))
 
     def save_between_attempts(self, *, frees_memory: bool) -> None:
@@ -85,7 +86,8 @@ class SnapshotWriter:
         self.cancel_save(keep_lost=True)
         self._record_progress()
         with self._lock:
-            canceled = self._cancel_event = threading.Event()
+            canceled = threading.Event()
+            self._cancel_event = canceled
             self._start(self._save_between_attempts, canceled, frees_memory)
 
     @property
@@ -210,7 +212,8 @@ class SnapshotWriter:
         handovers: dict[Location, Handover] = {}
         for directory in self._directories():
             with logging_bugs(), suppress(OSError):  # the write reports a failing disk
-                handover = handovers[directory.path] = Handover(directory)
+                handover = Handover(directory)
+                handovers[directory.path] = handover
                 if snapshots := self._unsaved(directory):
                     handover.announce(snapshots[0])
         self._announced.set()
