@@ -1,4 +1,7 @@
-"""JSON messages with file descriptors, on the Unix socket between a trainer and its node's keeper."""
+"""JSON messages with file descriptors, on the Unix socket between a worker and its node's snapshot server.
+
+The descriptors are those of the shared memory that holds snapshots. ``server.messages`` defines the content.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ CONNECT_TIMEOUT_S = 60.0
 
 
 def connect(path: str) -> tuple[socket.socket, dict[str, Any]]:
-    """Connect to a keeper. Return the connection and the keeper's greeting, or raise ``OSError``."""
+    """Connect to a snapshot server. Return the connection and the greeting, or raise ``OSError``."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.settimeout(CONNECT_TIMEOUT_S)
         with short_address(path) as address:
             connection.connect(address)
-        greeting = receive(connection)[0]
+        greeting, _ = receive(connection)
         if greeting["protocol"] != PROTOCOL:
             raise ConnectionError("procguard-run is from another release")
     except OSError:

@@ -2,6 +2,9 @@
 
 A data file is a sequence of ``torch.save`` archives, and ``.metadata`` is a pickle that records their
 offsets. PyTorch keeps both formats backward compatible. ProcGuard writes pickles, but never loads them.
+
+A checkpoint has one *part* per rank, which lists *chunks* (tensor slices). A *box* is DCP's record of a
+chunk's offsets and sizes.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
 
 
 def pickled_tensor(storage_name: str, dtype: str, shape: tuple[int, ...], length: int) -> _Opcodes:
-    """Return the stand-in for a tensor whose ``length`` bytes are the archive's ``data/STORAGE_NAME``."""
+    """Return the opcodes of a tensor whose ``length`` bytes are the archive's ``data/STORAGE_NAME``."""
     reference = ("storage", _global("torch.storage", "UntypedStorage"), storage_name, "cpu", length)
     storage = _Opcodes(_emit(reference) + pickle.BINPERSID)
     strides = tuple(prod(shape[index + 1 :]) for index in range(len(shape)))
@@ -127,7 +130,12 @@ class _FirstChunks:
 
 
 def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
-    """Yield the name of a file and its next bytes."""
+    """Yield the name of a file and its next bytes.
+
+    The metadata's pickle is streamed, because it can be very large. Its ``storage_data``, the location of
+    each chunk, is written as the parts arrive. Its ``state_dict_metadata``, the boxes of each tensor, needs
+    all parts and follows at the end.
+    """
     paths: dict[str, KeyPath] = {}
     nodes: dict[str, TensorNode] = {}
     boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
@@ -150,7 +158,8 @@ def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
             elif isinstance(value, TensorNode):
                 aliases[key] = value
             else:
-                new_archive(record := io.BytesIO(), pickle.dumps(value, _PROTOCOL)).close()
+                record = io.BytesIO()
+                new_archive(record, pickle.dumps(value, _PROTOCOL)).close()
                 yield NON_TENSOR_FILE, record.getvalue()
                 yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (position, record.tell()))
                 position += record.tell()

@@ -1,4 +1,8 @@
-"""How the fingerprint of a step is stored: a CRC-32, and then MessagePack."""
+"""How the fingerprint of a step is stored: a CRC-32, and then MessagePack.
+
+A *fingerprint* holds samples of the step after a snapshot, with which a resume checks its repeat of that
+step.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,10 @@ from procguard.system.decoding import resolved
 
 
 def fingerprint_file(rank: int) -> str:
-    """This file is outside the checkpoint, which is often published before the next step ends."""
+    """Return the name of a rank's stored fingerprint in the checkpoint directory.
+
+    This file is outside the checkpoint, which is often published before the next step ends.
+    """
     return f".procguard-fingerprints/{rank}"
 
 
@@ -21,7 +28,7 @@ def encode(fingerprint: Fingerprint) -> bytes:
 
 
 def decode(stored: bytes, snapshot: str) -> Fingerprint | None:
-    """Return None if ``stored`` is empty, is damaged or follows another snapshot."""
+    """Return the stored fingerprint, or None if it is empty, is damaged or follows another snapshot."""
     if stored[:4] != zlib.crc32(stored[4:]).to_bytes(4, "little"):
         return None
     try:

@@ -1,4 +1,9 @@
-"""The fingerprint of the step after a snapshot, and its comparison with the repeat of that step. No I/O."""
+"""The fingerprint of the step after a snapshot, and its comparison with the repeat of that step. No I/O.
+
+A *fingerprint* holds small samples of a step's batches, weights and gradients. After a failure, the job
+resumes from the snapshot and repeats that step. If the two fingerprints differ, the snapshot probably lacks
+some state. Each rank calls ``compare``, and ``describe`` turns all results into one line for the user.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +107,7 @@ class Comparison:
 def compare(
     first: Fingerprint, repeat: Fingerprint, tolerance: float, *, is_low_precision: bool = False
 ) -> Comparison:
+    """Classify each recorded aspect of a step as equal, different or uncertain in its repeat."""
     tolerances = {GRADIENTS: tolerance, UPDATE: tolerance}
     if tolerance and is_low_precision and not _are_gradients_scaled(first, repeat):
         tolerances[GRADIENTS] = LOW_PRECISION_TOLERANCE
@@ -142,7 +148,7 @@ def _are_gradients_scaled(first: Fingerprint, repeat: Fingerprint) -> bool:
 def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, float]]:
     """Yield the relative difference of each thing that both have recorded, or NaN if it is spoiled."""
     for old_batch, new_batch in zip(first.batches, repeat.batches, strict=False):
-        yield DATA, old_batch != new_batch
+        yield DATA, _exact_distance(old_batch, new_batch)
     is_exact = True
     for old, new in zip(first.updates, repeat.updates, strict=False):
         # If the fault made a loss scaler skip an update, the rest of the step cannot be compared.
@@ -150,7 +156,7 @@ def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, f
             yield UPDATE, math.inf if len(repeat.updates) < len(first.updates) else math.nan
             return
         if old.rates:
-            yield RATES, old.rates != new.rates
+            yield RATES, _exact_distance(old.rates, new.rates)
         # An optimizer such as Adam can turn the smallest difference of a gradient into a large one.
         for name, distance in _distances_of_update(old, new) if is_exact else ():
             yield name, distance
@@ -162,16 +168,27 @@ def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, f
     elif len(repeat.updates) > len(first.updates) and first.next_rates is not None:
         yield UPDATE, math.nan
     elif first.next_rates:
-        yield RATES, first.next_rates != repeat.next_rates
+        yield RATES, _exact_distance(first.next_rates, repeat.next_rates)
 
 
 def _distances_of_update(old: Update, new: Update) -> Iterator[tuple[str, float]]:
-    yield RNG, old.rng != new.rng
+    yield RNG, _exact_distance(old.rng, new.rng)
     if old.before:
-        yield WEIGHTS, old.before != new.before and _distance(_floats(old.before), _floats(new.before))
+        yield (
+            WEIGHTS,
+            0.0 if old.before == new.before else _distance(_floats(old.before), _floats(new.before)),
+        )
     if old.gradients:
-        yield GRADIENTS, old.gradients != new.gradients and _distance(*map(_gradients, (old, new)))
-        yield UPDATE, old.after != new.after and _distance(*map(_change, (old, new)))
+        yield (
+            GRADIENTS,
+            0.0 if old.gradients == new.gradients else _distance(_gradients(old), _gradients(new)),
+        )
+        yield UPDATE, 0.0 if old.after == new.after else _distance(_change(old), _change(new))
+
+
+def _exact_distance(old: object, new: object) -> float:
+    """Return the distance of two values that can only be equal or different, such as checksums."""
+    return 0.0 if old == new else 1.0
 
 
 def _floats(content: bytes) -> Sequence[float]:
@@ -187,7 +204,10 @@ def _change(update: Update) -> Sequence[float]:
 
 
 def _distance(old: Sequence[float], new: Sequence[float]) -> float:
-    """Return NaN if the first attempt's values are not finite, which is a sign of the fault."""
+    """Return the relative Euclidean distance between two samples.
+
+    Return NaN if the first attempt's values are not finite, which is a sign of the fault.
+    """
     if not all(map(math.isfinite, old)):
         return math.nan
     if len(old) != len(new) or not all(map(math.isfinite, new)):
@@ -202,14 +222,13 @@ def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = Fals
         for name in _DIFFERENCES
     }
     # A corrupt batch can explain the failure of one rank, but not other data on several.
-    if (
-        len(suspects := [rank for rank, comparison in enumerate(by_rank) if comparison.may_have_other_data])
-        > 1
-    ):
+    suspects = [rank for rank, comparison in enumerate(by_rank) if comparison.may_have_other_data]
+    if len(suspects) > 1:
         differing[DATA] = sorted({*differing[DATA], *suspects})
     for name, (effect, fix) in _DIFFERENCES.items():
         if ranks := differing[name]:
-            subject = f"rank{'s' * (len(ranks) > 1)} {join_names(list(map(str, ranks)), RANKS_LISTED)}"
+            noun = "ranks" if len(ranks) > 1 else "rank"
+            subject = f"{noun} {join_names(list(map(str, ranks)), RANKS_LISTED)}"
             head = f"Resumed from step {step}, but step {step + 1} differs from the first attempt"
             advice = _FIX_FOR_SEEDED_DATA if name == DATA and is_seeded else fix
             return f"{head}: {subject} {effect}. {advice}.", True

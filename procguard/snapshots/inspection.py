@@ -1,4 +1,7 @@
-"""Describes and verifies stored checkpoints, without PyTorch and without changing them."""
+"""Describes and verifies stored checkpoints, without PyTorch and without changing them.
+
+``procguard checkpoints`` uses it. A checkpoint has one *part* per rank, which lists *chunks* (tensor slices).
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ class StoredCheckpoint:
         self._directory = directory
         self.step = step
         self._place = directory.place_of(step)
-        self.parts = directory.read(step)[0]
+        self.parts, _ = directory.read(step)
         self._files: dict[str, ReadInto] = {}
         self._stack = ExitStack()
         self._buffer = memoryview(bytearray(PIECE_BYTES))
@@ -155,9 +158,10 @@ class StoredCheckpoint:
             self._directory.verify_dcp_files(self._place)
         done = 0
         total = sum(chunk.length for chunk in chunks.values())
-        for position in sorted(chunks):
-            for piece in self.read(position[0], chunks[position]):
-                on_progress(done := done + len(piece), total)
+        for rank, number, start in sorted(chunks):
+            for piece in self.read(rank, chunks[rank, number, start]):
+                done += len(piece)
+                on_progress(done, total)
 
     def close(self) -> None:
         self._files.clear()

@@ -282,6 +282,7 @@ class CommitLayout:
         self._storage.delete(self.entry_of(step))
 
     def remove_staged(self, is_unwanted: IsUnwanted) -> None:
+        """Delete the files of expired and unwanted snapshots that no commit names, and then their markers."""
         entries = self._storage.entries(STAGING)
         now = max((entry.modified for entry in entries), default=0.0)  # on the server's clock
         by_snapshot: dict[tuple[int, str], list[Entry]] = {}
@@ -311,6 +312,8 @@ class CommitLayout:
 
 
 class SyncedFile(io.BufferedWriter):
+    """A new file that is flushed to disk in portions, each sized to take about ``SYNC_S``."""
+
     def __init__(self, path: Path) -> None:
         super().__init__(io.FileIO(path, "x"))
         self._dirty = 0

@@ -20,7 +20,9 @@ GAP_STEPS = 1000
 
 
 class OutlierRuns:
-    """The writer of one rank."""
+    """Writes the outliers that one rank sees to that file, at most once in ``GAP_STEPS
+    10`` steps.
+    """
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage

@@ -1,4 +1,8 @@
-"""Decides which checkpoints are kept. Pure."""
+"""Decides which checkpoints are kept. Pure.
+
+Besides the newest ones, these are the *milestones* that ``keep_every`` requests, and the last checkpoint
+before the weights became NaN. ``scan`` finds such values while a checkpoint is written.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,10 @@ def scan(
 
 
 def _is_finite(data: bytes, size: int, bits: int) -> bool:
-    """The launcher has no NumPy. A slice and a search of ``bytes`` avoid a loop in Python."""
+    """Return whether no number of ``size`` bytes has all of the exponent ``bits`` set.
+
+    The launcher has no NumPy. A slice and a search of ``bytes`` avoid a loop in Python.
+    """
     high_mask, low_mask = divmod(bits, 256)
     high = data[size - 1 :: size]
     if not any(byte in high for byte in range(high_mask, 256) if byte & high_mask == high_mask):

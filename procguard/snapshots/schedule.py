@@ -178,7 +178,8 @@ class Schedule:
         if not agreed.is_writing:
             self._buffer_being_saved = None
         if drop_mirrors and buffer_to_release is None and (extra := self.next_buffer()) is not None:
-            self.buffers.remove(buffer_to_release := extra)
+            buffer_to_release = extra
+            self.buffers.remove(extra)
             self._unallocated.discard(extra)
         write_checkpoint = agreed.wants_checkpoint and not agreed.is_writing
         is_due = write_checkpoint or not agreed.skip_snapshot or self._unallocated - {self._mirrored}
@@ -213,7 +214,8 @@ class Schedule:
             self._being_mirrored = None
         if not (agreed.lacks_memory or agreed.mirror_lacks_memory):
             return False
-        had_mirrors, self._has_mirrors = self._has_mirrors, False
+        had_mirrors = self._has_mirrors
+        self._has_mirrors = False
         self._spare = None
         self._mirrored = None
         self._being_mirrored = None

@@ -79,7 +79,8 @@ class SharedFiles:
         """Link a file. If that is impossible, give its unchanged chunks a file that can be linked later."""
         equal: list[tuple[Chunk, Chunk]] = []
         with suppress(OSError), opened(path, os.O_RDONLY) as descriptor:
-            if not stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
+            status = os.fstat(descriptor)
+            if not stat.S_ISREG(status.st_mode):
                 return
             if hasattr(os, "posix_fadvise"):  # compare with the disk, not with the page cache
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -90,10 +91,12 @@ class SharedFiles:
                     equal.append((chunk, old))
                 elif chunk and (found := self._find(chunk, descriptor, position)):
                     equal.append((chunk, found))
-                position += old.record[1]
+                _, archive_bytes = old.record
+                position += archive_bytes
             if len(equal) == len(earlier):
                 number = _number_of(earlier)
-                os.link(path, link := self._staged / data_file(self._rank, number))
+                link = self._staged / data_file(self._rank, number)
+                os.link(path, link)
                 if os.path.samestat(status, link.stat()):
                     for chunk, found in equal:
                         self._record(chunk, replace(found, file=number))

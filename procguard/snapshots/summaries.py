@@ -2,6 +2,11 @@
 
 To show that the chunks cover their tensors, each box of a tensor gets a pseudorandom *weight* that is
 additive: the weights of some boxes add up to that of the tensor if they tile it, and otherwise almost never.
+
+A *box* is a rectangular slice. Its weight is a product with one factor per dimension, ``hash(end) -
+hash(start)``, so the terms at the common edge of two adjacent boxes cancel. Each rank adds the weights of its
+chunks, and the lowest rank that shares a tensor subtracts the weight of the whole. These *balances* add up to
+0 in a complete checkpoint.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ _PRIME = 2**61 - 1
 
 class PartSummary(msgspec.Struct, frozen=True):
     crc32: int
-    """Of the index. As stored in the index, it covers only the bytes before the summary."""
+    """The index's checksum. As stored in the index, it covers only the bytes before the summary."""
     format: int
     tensors: int
     values: int

@@ -121,7 +121,7 @@ class Write:
             for piece in read(chunk):
                 self._report_progress()
                 yield piece
-                self._progress()
+                self._continue_unless_canceled()
             if chunk.key in linked:
                 frozen_s += time.monotonic() - chunk_began
 
@@ -140,11 +140,11 @@ class Write:
             if activity.has_stopped():
                 return
             check()
-            self._progress()
+            self._continue_unless_canceled()
             activity.pause()
         self.is_published = True
 
-    def _progress(self) -> None:
+    def _continue_unless_canceled(self) -> None:
         if self._canceled.is_set():
             raise CheckpointError("the write was canceled")
         self._record_progress()

@@ -59,6 +59,7 @@ class PruningDirectory(DirectoryReader):
         self._layout.remove_staged(lambda step, name, is_old: is_dead(name))
 
     def _prune(self, published: int, keep: int) -> None:
+        """Delete the checkpoints and staging files that the step ``published`` has made unnecessary."""
         steps = self.steps()
         later = [step for step in steps if step > published]
         if isinstance(self._layout, CommitLayout) and any(

@@ -1,4 +1,9 @@
-"""Publishes a checkpoint once all of its parts are staged."""
+"""Publishes a checkpoint once all of its parts are staged.
+
+Each rank's *part* is first written to a staging place. The writer that finds all parts there checks that they
+cover every tensor, adds the manifest, commits the checkpoint atomically, and deletes expired ones. Several
+writers may do this concurrently, so each accepts that another has published the step first.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +93,10 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         return True
 
     def _discard_if_unused(self, part: Part) -> None:
-        """A writer that lost a race in a bucket may have added files after the winner cleaned up."""
+        """Delete this snapshot's files from a bucket, unless they are the published ones.
+
+        A writer that lost a race in a bucket may have added files after the winner cleaned up.
+        """
         staged = self._layout.staged(part.step, part.snapshot)
         if isinstance(self._layout, CommitLayout) and not (
             part.step in self.steps() and self.place_of(part.step) == staged
@@ -116,22 +124,22 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         if self.has_step_or_later(part.step) or not {*ranks} <= self.staged_ranks(part.step, part.snapshot):
             return self.has_step_or_later(part.step)
         try:
-            described = self._prepare_commit(part, sorted(ranks), on_progress)
+            manifest = self._prepare_commit(part, sorted(ranks), on_progress)
         except Damaged as error:  # usually, another writer has just published the files
             raise OSError(f"cannot read the staged parts of step {part.step}: {error}") from None
         finally:
             self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
-        described.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
-        if retention.is_timed_milestone(described.time, part.keep_every_s, steps, self.merits):
-            described.is_milestone = True
-        described.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
+        manifest.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        if retention.is_timed_milestone(manifest.time, part.keep_every_s, steps, self.merits):
+            manifest.is_milestone = True
+        manifest.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
         with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
-            file.write(encode_manifest(described))
+            file.write(encode_manifest(manifest))
         if steps and steps[0] >= part.step:
             if self.has_step_or_later(part.step):
                 return True
-            self._make_way(part.step, steps)
+            self._handle_foreign_steps(part.step, steps)
         self._layout.commit(part.step, part.snapshot)
         self._prune(part.step, keep)
         return True
@@ -148,7 +156,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
             progress()
             return decode_index(self._index(staged, rank))
 
-        found = {}
+        by_rank = {}
         non_finite = set[str]()
         sizes = {entry.name: entry.size for entry in self.storage.entries(staged, "procguard-")}
 
@@ -159,11 +167,13 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         with as_damage():
             for rank, tail in zip(ranks, map_concurrently(tail_of, ranks, _CONCURRENT_READS), strict=True):
                 progress()
-                found[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
-                if found[rank].has_non_finite:
+                by_rank[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
+                if by_rank[rank].has_non_finite:
                     content = self._index(staged, rank)
                     non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
-        if not summaries.proves_complete(found, part_of) and (key := missing_tensor([*map(part_of, ranks)])):
+        if not summaries.proves_complete(by_rank, part_of) and (
+            key := missing_tensor([*map(part_of, ranks)])
+        ):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
         if non_finite and len(non_finite) > sum(
             self.merits(newest).non_finite for newest in self.steps()[:1]
@@ -172,16 +182,16 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
                 "The model has NaN or infinite values at step %d, such as in %r", part.step, min(non_finite)
             )
         is_large = (
-            sum(summary.tensors + summary.values for summary in found.values()) > INLINE_ENTRIES_MAX
-            or max(summary.values for summary in found.values()) > INLINE_VALUES_MAX
+            sum(summary.tensors + summary.values for summary in by_rank.values()) > INLINE_ENTRIES_MAX
+            or max(summary.values for summary in by_rank.values()) > INLINE_VALUES_MAX
         )
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
         files = {} if is_large else dcp_files.write_metadata(map(part_of, ranks), new_file, progress)
         return Manifest(
-            max(summary.format for summary in found.values()),
+            max(summary.format for summary in by_rank.values()),
             part.step,
             time.time(),
-            {rank: summary.crc32 for rank, summary in found.items()},
+            {rank: summary.crc32 for rank, summary in by_rank.items()},
             part.job,
             non_finite=len(non_finite),
             files=files,
@@ -204,7 +214,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
                     if self.publish(replace(part, step=step, snapshot=snapshot), keep=sys.maxsize):
                         return
 
-    def _make_way(self, step: int, steps: list[int]) -> None:
+    def _handle_foreign_steps(self, step: int, steps: list[int]) -> None:
         """Handle checkpoints of this step or later ones that ``job`` did not write."""
         if step in steps:
             _log.warning("Renaming %s to *.replaced-*, because this job did not write it", self.dir_of(step))

@@ -1,4 +1,8 @@
-"""Lists the published checkpoints of a directory, and reads their manifests and parts."""
+"""Lists the published checkpoints of a directory, and reads their manifests and parts.
+
+A checkpoint has one *part* per rank, which an index file describes, and a *manifest* with the checksums of
+those files. Its *place* is the directory that holds them, which ``layouts`` determines.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +98,7 @@ class DirectoryReader:
         return next((step for step in self.steps() if step >= least and self._is_own(step, least)), None)
 
     def _is_own(self, step: int, least: int) -> bool:
+        """Return whether this run of ``job``, which is at step ``least``, wrote the checkpoint of ``step``."""
         if self.job is None:
             return True
         with suppress(Damaged, UsageError):

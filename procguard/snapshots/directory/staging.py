@@ -1,4 +1,8 @@
-"""Writes each rank's part of a checkpoint that is not yet published."""
+"""Writes each rank's part of a checkpoint that is not yet published.
+
+A *part* consists of data files with *chunks* (tensor slices), and an index that lists them. The index is
+written last, so its presence shows that the part is complete. ``publishing`` then commits all parts together.
+"""
 
 from __future__ import annotations
 
@@ -68,14 +72,22 @@ class StagingDirectory(DirectoryReader):
             for chunk in part.chunks:
                 if not chunk.is_spare:
                     # Tied weights are written only once.
-                    if (source := (chunk.start, chunk.length)) not in stored:
+                    source = (chunk.start, chunk.length)
+                    if source not in stored:
                         location = dcp_files.write_tensor(file, chunk, scanned(chunk))
                         stored[source] = replace(chunk, **location._asdict())
-                    at = stored[source]
-                    moved = replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
+                    written = stored[source]
+                    moved = replace(
+                        chunk,
+                        file=written.file,
+                        start=written.start,
+                        crc32=written.crc32,
+                        record=written.record,
+                    )
                     chunks.append(replace(moved, is_on_every_node=False))
         index = replace(part, chunks=tuple(chunks), non_finite=tuple(sorted(non_finite)))
-        if len(content := summaries.encode_index(index)) > INDEX_BYTES_MAX:
+        content = summaries.encode_index(index)
+        if len(content) > INDEX_BYTES_MAX:
             raise CheckpointError(
                 f"the state has over {INDEX_BYTES_MAX >> 30} GiB of plain values; keep large data in tensors"
             )

@@ -1,4 +1,9 @@
-"""A trainer's requests to the ``MirrorService`` of its node."""
+"""A trainer's requests to the ``MirrorService`` of its node.
+
+A *mirror* is a copy of a snapshot in another node's memory. The service runs in the launcher's snapshot
+server, which does the copying. A *slot* is a snapshot's shared memory, and a *session* is one start of the
+trainers.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,10 @@ class CopyOutcome(NamedTuple):
 
 
 class MirrorLink:
-    """Methods raise ``OSError`` if the keeper is unreachable."""
+    """Sends the requests for one checkpoint directory to the socket at ``path``.
+
+    Methods raise ``OSError`` if the keeper is unreachable.
+    """
 
     def __init__(self, path: str, directory: Location) -> None:
         self._path = path

@@ -1,4 +1,7 @@
-"""Decides where and when snapshots are mirrored. Does no I/O."""
+"""Decides where and when snapshots are mirrored. Does no I/O.
+
+A *mirror* is a copy of a node's snapshot in the memory of another node, which survives the loss of the first.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,8 @@ class Pace:
         self._step_began_at: float | None = None
 
     def step_ended(self, now: float) -> None:
-        began_at, self._step_began_at = self._step_began_at, now
+        began_at = self._step_began_at
+        self._step_began_at = now
         if began_at is None:
             return
         if self._overlapping is None:

@@ -1,4 +1,4 @@
-"""The keeper's part of mirroring, for one checkpoint directory.
+"""The service in a node's launcher that mirrors one checkpoint directory's snapshots to another node.
 
 It sends this node's snapshots, holds another node's, and watches the next node. The watches form a ring,
 along which the news of a lost node reaches all survivors even if their trainers are blocked in a collective
@@ -43,7 +43,7 @@ class _Session:
 
 
 class MirrorService:
-    """Opens no port until a trainer asks for one.
+    """Serves this node's trainers and the other nodes. It opens no port until a trainer asks for one.
 
     Args:
         on_node_lost: called on another thread, with the ranks of a node that has become unreachable.
@@ -150,6 +150,7 @@ class MirrorService:
             self._changed.notify_all()
 
     def _watch(self, peer: Peer, session: _Session) -> None:
+        """Receive a peer's heartbeats, and report a loss once they stop or name lost ranks."""
         lost: tuple[int, ...] = ()
         was_reachable = False
         try:
@@ -166,6 +167,7 @@ class MirrorService:
             self._on_node_lost(lost)
 
     def _send_copies(self, trainer: socket.socket, target: Peer, hello: Hello) -> None:
+        """Copy each snapshot that a trainer passes to ``target``, and answer with the outcome."""
         sender: Sender | None = None
         try:
             while True:

@@ -1,4 +1,9 @@
-"""Holds the mirrors of another node's snapshots. A mirror is an ordinary slot that is sealed last."""
+"""Holds the mirrors of another node's snapshots. A mirror is an ordinary slot that is sealed last.
+
+A *mirror* is a copy of one rank's snapshot, and a *slot* is a buffer in shared memory. A slot counts as empty
+until it is *sealed*, so a transfer that is interrupted or damaged leaves no mirror. ``transfer`` is the
+sender.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ class _RankMirrors:
 
 
 class MirrorStore:
-    """Thread-safe. It accepts nothing until ``expect`` is called.
+    """Receives and keeps mirrors. It is thread-safe, and accepts nothing until ``expect`` is called.
 
     Attributes:
         reserved_bytes: free memory that this node's trainers will need again.
@@ -66,8 +71,9 @@ class MirrorStore:
             for rank, mirrors in self._by_rank.items():
                 mirrors.disconnect()
                 with mirrors.lock:
-                    for slot in mirrors.slots if rank not in ranks or not keep else ():
-                        slot.release()
+                    if rank not in ranks or not keep:
+                        for slot in mirrors.slots:
+                            slot.release()
             self._steps = {rank: step for rank, step in self._steps.items() if keep and rank in ranks}
 
     def close(self) -> None:
@@ -111,7 +117,8 @@ class MirrorStore:
         buffer = memoryview(bytearray(min(PIECE_BYTES, offer.data_bytes)))
         crc32 = 0
         for start in range(DATA_START, end, PIECE_BYTES):
-            transfer.read_into(connection, piece := buffer[: end - start])
+            piece = buffer[: end - start]
+            transfer.read_into(connection, piece)
             crc32 = zlib.crc32(piece, crc32)
             os.pwrite(slot.descriptor, piece, start)
         content = transfer.read(connection, offer.index_bytes)

@@ -1,6 +1,6 @@
-"""The TCP protocol between two keepers.
+"""The TCP protocol with which one node's snapshot server sends *mirrors* (copies of snapshots) to another's.
 
-A connection begins with the listening keeper's token and a ``Hello``. All messages are length-prefixed JSON.
+A connection begins with the listening server's token and a ``Hello``. All messages are length-prefixed JSON.
 
     copy:   Offer ->, <- Reply, data and index ->, CRC-32 ->, <- Reply      repeated for each snapshot
     watch:  <- Heartbeat                                                    repeated every second
@@ -43,7 +43,7 @@ _TCP_INFO_RTT = struct.Struct("=68xI")
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """How to reach a node's keeper, and the ranks that run there."""
+    """How to reach a node's snapshot server, and the ranks that run there."""
 
     host: str
     port: int
@@ -120,7 +120,7 @@ def read_into(connection: socket.socket, view: memoryview) -> None:
 
 
 class Sender:
-    """Sends one rank's snapshots to another keeper, at a lower priority than the training's traffic.
+    """Sends one rank's snapshots to another node, at a lower priority than the training's traffic.
 
     TCP would fill the link's queue, which delays every collective. The send buffer is therefore limited to
     what the link currently delivers in a round trip plus ``QUEUE_DELAY_S``. If other traffic builds up a
@@ -181,7 +181,7 @@ class Sender:
 
 
 def _round_trip_s(connection: socket.socket) -> float:
-    """Return the kernel's estimate, which excludes the time that a busy keeper takes to reply."""
+    """Return the kernel's estimate, which excludes the time that a busy server takes to reply."""
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
     return float(_TCP_INFO_RTT.unpack(info.ljust(_TCP_INFO_RTT.size, b"\0"))[0] / 1e6)
 
@@ -203,6 +203,5 @@ def _compact(index: Index) -> tuple[Index, list[Chunk]]:
         moved[start] = start - shift
     chunks = tuple(replace(chunk, start=moved[chunk.start]) for chunk in needed)
     original = index.part.chunks if len(needed) < len(index.part.chunks) else ()
-    return replace(index, part=replace(index.part, chunks=chunks), original_chunks=original), [
-        Chunk("", 0, "uint8", (), (), start, end - start) for start, end in spans
-    ]
+    mirror_index = replace(index, part=replace(index.part, chunks=chunks), original_chunks=original)
+    return mirror_index, [Chunk("", 0, "uint8", (), (), start, end - start) for start, end in spans]

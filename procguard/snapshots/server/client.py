@@ -1,4 +1,8 @@
-"""A worker's connection to the snapshot server of its node."""
+"""A worker's connection to the snapshot server of its node.
+
+The server runs in the launcher, and owns the shared memory (*slots*) in which snapshots outlive a crashed
+worker. The ``announce_`` methods send the fields that ``messages.WorkerUpdate`` describes.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,9 @@ _log = logging.getLogger(__name__)
 
 
 class SnapshotClient:
-    """The constructor, ``slots`` and ``announce_directory`` raise ``OSError`` if the server is unreachable.
+    """Obtains a node's slots from the server at ``path``, and keeps the launcher informed.
+
+    The constructor, ``slots`` and ``announce_directory`` raise ``OSError`` if the server is unreachable.
 
     Attributes:
         node: an ID that is the same for all clients of one server.
@@ -151,7 +157,7 @@ class SnapshotClient:
 
 
 def _versions() -> dict[str, str]:
-    """Name only the frameworks that the script has imported."""
+    """Return the versions of Python and of the frameworks that the script has imported."""
     versions = {"Python": sys.version.partition(" ")[0]}
     for module, name in FRAMEWORKS.items():
         if version := getattr(sys.modules.get(module), "__version__", ""):

@@ -1,4 +1,7 @@
-"""Accepts the workers' connections, and passes their requests to the store and the writer.
+"""The snapshot server, in which the launcher keeps a node's snapshots when its workers crash.
+
+It accepts the workers' connections, and passes their requests to the ``store``, which owns the shared memory,
+and to the ``writer``, which saves it to disk.
 
 A malformed message or a bug is logged, and never affects the snapshots that the server holds. If it prevents
 the reply to a ``Request``, the server closes the connection, so that the worker fails instead of waiting.
@@ -129,7 +132,10 @@ class SnapshotServer:
         self.nan_gradients = {}
 
     def set_trust(self, *, is_trusted: bool) -> bool:
-        """See ``SnapshotStore``. Call it only while no workers run."""
+        """Decide whether to keep using a snapshot that was loaded, but led to no step. Return if one was.
+
+        Call it only while no workers run.
+        """
         return self._store.set_trust(is_trusted=is_trusted)
 
     def save_between_attempts(self, *, frees_memory: bool) -> None:
@@ -296,7 +302,8 @@ class SnapshotServer:
         elif update.write_failing is not None:
             self.is_checkpoint_failing = update.write_failing
         elif update.warning is not None:
-            self.warnings[update.warning[0]] = update.warning[1]
+            topic, text = update.warning
+            self.warnings[topic] = text
 
     def _save_abandoned_directories(self, new: Location) -> None:
         """Report and save the state of earlier attempts, if a restarted script has chosen a new directory."""

@@ -1,4 +1,8 @@
-"""Owns the shared memory of a node's snapshots, and of the mirrors that it holds for another node."""
+"""Owns the shared memory of a node's snapshots, and of the mirrors that it holds for another node.
+
+It is part of the launcher's snapshot server. Each local rank has ``SLOTS_PER_RANK`` buffers, called *slots*.
+A slot is *sealed* once it holds a complete snapshot. A *mirror* is a copy of another node's snapshot.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ class Training(NamedTuple):
 
 
 class SnapshotStore:
-    """Thread-safe. Each checkpoint directory has its own memory, because a script can train several times."""
+    """The slots and mirrors of one node, by checkpoint directory.
+
+    Thread-safe. Each checkpoint directory has its own memory, because a script can train several times.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -47,7 +54,8 @@ class SnapshotStore:
             self._in_use.add(path)
             if ranks:
                 self._abandoned.discard(path)
-            self._latest = self._latest if path in self._slots else path
+            if path not in self._slots:
+                self._latest = path
             slots = self._slots.setdefault(path, [])
             while len(slots) < count:
                 slots.append(Slot())
@@ -83,10 +91,10 @@ class SnapshotStore:
             by_rank = [
                 _sealed_at(slots[at : at + SLOTS_PER_RANK]) for at in range(0, len(slots), SLOTS_PER_RANK)
             ]
-        step = max(
-            (step for first in by_rank[:1] for step in first if all(step in steps for steps in by_rank)),
-            default=None,
-        )
+        if not by_rank:
+            return None
+        complete = [step for step in by_rank[0] if all(step in steps for steps in by_rank)]
+        step = max(complete, default=None)
         return None if step is None else (training.earlier_steps + step, by_rank[0][step])
 
     @property

@@ -14,7 +14,10 @@ _log = logging.getLogger(__name__)
 
 
 class WorkerWrites:
-    """Thread-safe. ``shutdown_timeout_s`` is how long the workers may take to exit."""
+    """Lets the launcher yield to a worker that is writing, and warns of writes too slow for a shutdown.
+
+    Thread-safe. ``shutdown_timeout_s`` is how long the workers may take to exit.
+    """
 
     def __init__(self, shutdown_timeout_s: float = math.inf) -> None:
         self._timeout_s = shutdown_timeout_s

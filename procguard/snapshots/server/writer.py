@@ -1,4 +1,10 @@
-"""Writes the snapshots of a node to disk, when its workers cannot. All writes run on background threads."""
+"""Writes the snapshots of a node to disk, when its workers cannot. All writes run on background threads.
+
+The launcher does so when training is blocked, a node is lost or leaves, or the launcher exits. A checkpoint
+needs every rank's *part* of one step, so each node stages its own parts, and the last one publishes them. A
+lost node's parts come from its *mirror*, the copy that another node holds. A ``Handover`` marker makes
+resuming nodes wait for a write in progress.
+"""
 
 from __future__ import annotations
 

@@ -50,7 +50,10 @@ def part_plan(size: int) -> tuple[int, int]:
 
 
 class BucketStorage:
-    """Reads credentials and endpoints from the provider's environment variables."""
+    """The objects under one prefix of a bucket. ``interface.Storage`` describes the methods.
+
+    Reads credentials and endpoints from the provider's environment variables.
+    """
 
     def __init__(self, scheme: str, bucket: str, prefix: str, retry_s: float = RETRY_S) -> None:
         self._scheme = scheme
@@ -122,7 +125,10 @@ class BucketStorage:
         self._request(lambda store: store.put(name, content, use_multipart=False))
 
     def create(self, name: str, content: bytes) -> bool:
-        """A file that already has this content counts as created, because a response can be lost."""
+        """Create an object unless it exists, and return whether this call has created it.
+
+        A file that already has this content counts as created, because a response can be lost.
+        """
         deadline = time.monotonic() + self._retry_s
         pause_s = 0.05
         while True:
@@ -135,7 +141,8 @@ class BucketStorage:
                     return self.read(name, len(content) + 1) == content
                 if time.monotonic() > deadline:
                     raise
-            time.sleep(pause_s := min(2 * pause_s, 1.0))
+            pause_s = min(2 * pause_s, 1.0)
+            time.sleep(pause_s)
 
     def delete(self, name: str) -> None:
         with suppress(FileNotFoundError):
@@ -178,7 +185,8 @@ class BucketStorage:
             except ConnectionError:
                 if time.monotonic() > deadline:
                     raise
-            time.sleep(pause_s := min(2 * pause_s, 1.0))
+            pause_s = min(2 * pause_s, 1.0)
+            time.sleep(pause_s)
 
     @contextmanager
     def _client(self) -> Iterator[Any]:
@@ -258,7 +266,9 @@ class _Download:
         skipped = offset - self._start
         if not 0 <= skipped < len(self._window):
             is_sequential = 0 <= skipped < len(self._window) + WINDOW_BYTES_MIN
-            length = max(WINDOW_BYTES_MIN, len(view), 2 * len(self._window) * is_sequential)
+            length = max(WINDOW_BYTES_MIN, len(view))
+            if is_sequential:
+                length = max(length, 2 * len(self._window))
             self._window = self._fetch(offset, min(self._size, offset + min(length, WINDOW_BYTES_MAX)))
             self._start = offset
             skipped = 0
@@ -271,7 +281,10 @@ class _Download:
 def _connect(
     scheme: str, bucket: str, prefix: str, retry_s: float, settings: frozenset[tuple[str, str]]
 ) -> Any:
-    """Clients are shared, because each has its own connections and fetches its own temporary credentials."""
+    """Return the obstore client for a bucket and its settings.
+
+    Clients are shared, because each has its own connections and fetches its own temporary credentials.
+    """
     from obstore import store
 
     backoff = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=3), "base": 2}

@@ -51,4 +51,5 @@ def use_directory(directory: object, function: Callable[[], T]) -> T:
             if not may_pass(error) or time.monotonic() > deadline:
                 kind = CheckpointError if may_pass(error) else UsageError
                 raise kind(f"cannot use checkpoint_dir {str(directory)!r}: {error}") from None
-        time.sleep(pause_s := min(2 * pause_s, 1.0))
+        pause_s = min(2 * pause_s, 1.0)
+        time.sleep(pause_s)

@@ -20,6 +20,8 @@ class NotRegularFile(OSError):
 
 
 class LocalStorage:
+    """The files under ``path``. ``interface.Storage`` describes the methods."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
 
@@ -63,7 +65,7 @@ class LocalStorage:
             temporary.unlink(missing_ok=True)
 
     def create(self, name: str, content: bytes) -> bool:
-        """Readers may see the file before it is complete."""
+        """Create a file unless it exists. Readers may see it before it is complete."""
         path = self.path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         try:

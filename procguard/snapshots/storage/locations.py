@@ -76,7 +76,7 @@ def canonical(location: Location) -> str:
 
 
 def storage_at(location: Location, retry_s: float = RETRY_S) -> Storage:
-    """``retry_s`` is how long a request to a bucket is retried. This function does no I/O."""
+    """Return a location's storage, without I/O. ``retry_s`` is how long a request to a bucket is retried."""
     if isinstance(location, BucketUrl):
         return BucketStorage(location.scheme, location.bucket, location.prefix, retry_s)
     return LocalStorage(location)

@@ -1,4 +1,8 @@
-"""Lists the directories of a job's trainings, and reads and writes their identities."""
+"""Lists the directories of a job's trainings, and reads and writes their identities.
+
+A script can run several *trainings*, such as the folds of a cross-validation. The first uses the job's
+checkpoint directory, and the later ones use ``training-N`` in it. An *identity* records what one began with.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def training_numbers(job: Location) -> list[int]:
 
 
 def read_identity(directory: Location) -> Identity | None:
-    """Return None if the training has none, as with release c66d7425. Raises ``OSError``."""
+    """Return a training's identity, or None if it has none, as with release c66d7425. Raises ``OSError``."""
     try:
         content = storage_at(directory).read(IDENTITY_FILE, BYTES_MAX)
         return msgspec.json.decode(content, type=resolved(Identity))
