@@ -162,7 +162,10 @@ class elastic_launch:
 def plan_of(
     config: LaunchConfig, entrypoint: Entrypoint, arguments: tuple[Any, ...], environment: Mapping[str, str]
 ) -> JobPlan:
-    """``config`` may be torch's class, which lacks some fields."""
+    """Return the plan for a launch, with the defaults that the environment supplies.
+
+    ``config`` may be torch's class, which lacks some fields.
+    """
     names = [field.name for field in fields(LaunchConfig) if hasattr(config, field.name)]
     given = LaunchConfig(**{name: getattr(config, name) for name in names})
     if given.node_rank is None and "rank" in given.rdzv_configs:
@@ -213,7 +216,8 @@ def run_group(plan: JobPlan, link: GroupLink, standby: Standby | None = None) ->
             numa_options=plan.numa_options,
         )
         agent = GroupLoop(plan, spec, link, standby)
-        raise_if_failed(agent, result := agent.run())
+        result = agent.run()
+        raise_if_failed(agent, result)
         if route.mode is Mode.TORCH and rendezvous is not None:
             rendezvous.shutdown()
         return result.return_values

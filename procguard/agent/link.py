@@ -28,7 +28,10 @@ STDERR_FD = 2
 
 
 class Progress(NamedTuple):
-    """``has_final_result`` is False while a restart of the agent could change the outcome."""
+    """The attempt and the step that a group has reached.
+
+    ``has_final_result`` is False while a restart of the agent could change the outcome.
+    """
 
     attempt: int = 0
     step: int | None = None
@@ -91,14 +94,20 @@ class GroupLink:
                 path.write_text("" if reason is None else reason.name, encoding="utf-8")
 
     def receive_signals(self, on_signal: Callable[[int, bool], None]) -> None:
-        """Called by the agent before it starts workers. Raises ``SignalException`` after an early stop."""
+        """Register the agent's handler, which takes a signal's number and whether it is a stop signal.
+
+        Called by the agent before it starts workers. Raises ``SignalException`` after an early stop.
+        """
         with self._lock:
             if self._early_signal is not None:
                 raise SignalException(f"received {signal_name(self._early_signal)}", self._early_signal)
             self._on_signal = on_signal
 
     def send_signal(self, number: int, *, is_stop: bool) -> bool:
-        """Return False if the agent is still connecting. After a stop signal, it then starts no workers."""
+        """Pass a signal to the group's agent.
+
+        Return False if the agent is still connecting. After a stop signal, it then starts no workers.
+        """
         with self._lock:
             if (on_signal := self._on_signal) is None:
                 self._early_signal = number if is_stop else self._early_signal

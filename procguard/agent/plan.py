@@ -182,18 +182,21 @@ def place_groups(
             "Use a multiple or a divisor of --nnodes."
         )
     count = max(1, replicas // nodes)
-    span = max(1, nodes // replicas)
-    each = len(gpus) // count
-    if gpus and count > 1 and each < (workers or 1):
+    nodes_per_group = max(1, nodes // replicas)
+    gpus_per_group = len(gpus) // count
+    if gpus and count > 1 and gpus_per_group < (workers or 1):
         raise UsageError(
             f"--replicas: {count} groups on this node need {count * (workers or 1)} GPUs, but {len(gpus)} "
             "are visible. Reduce --replicas or --nproc-per-node, or set CUDA_VISIBLE_DEVICES='' for the CPU."
         )
     return [
         GroupPlacement(
-            node_rank // span * count + at, span, node_rank % span, tuple(gpus[at * each : (at + 1) * each])
+            node_rank // nodes_per_group * count + index,
+            nodes_per_group,
+            node_rank % nodes_per_group,
+            tuple(gpus[index * gpus_per_group : (index + 1) * gpus_per_group]),
         )
-        for at in range(count)
+        for index in range(count)
     ]
 
 

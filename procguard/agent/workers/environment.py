@@ -57,9 +57,8 @@ def worker_environment(
         NCCL_ERRORS: inherited.get(NCCL_ERRORS, "1"),
     }
     if spec.local_world_size > 1 and OMP_THREADS_VARIABLE not in inherited:
-        environment[OMP_THREADS_VARIABLE] = (
-            1  # by default, every worker would start one OpenMP thread per core
-        )
+        # By default, every worker would start one OpenMP thread per core.
+        environment[OMP_THREADS_VARIABLE] = 1
     if spec.virtual_local_rank:
         environment |= {"LOCAL_RANK": 0, VISIBLE_DEVICES: _device(worker.local_rank, inherited)}
     if PLAIN_PROCESS_VARIABLE in inherited and worker.world_size == 1:

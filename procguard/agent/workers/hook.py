@@ -138,7 +138,10 @@ class WorkerHook:
             self._store.end_round()
 
     def prepare_store(self, fork: StoreForker) -> None:
-        """A node that has just taken over rank 0 would otherwise import torch while all ranks wait."""
+        """Fork the store's process from the standby, which has already imported torch.
+
+        A node that has just taken over rank 0 would otherwise import torch while all ranks wait.
+        """
         if self._store:
             self._store.prepare(fork)
 

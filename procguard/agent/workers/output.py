@@ -74,22 +74,17 @@ class WorkerOutput:
             for stream, path in own.tee_files.items():
                 sinks = [Sink(self._streams[stream])]
                 if filters := self._filters[stream]:
-                    sinks.append(
-                        Sink(
-                            self._open_filtered_log(
-                                own.filtered.get(stream) or path.parents[1] / FILTERED_LOG_NAMES[stream]
-                            ),
-                            filters,
-                        )
-                    )
+                    log = own.filtered.get(stream) or path.parents[1] / FILTERED_LOG_NAMES[stream]
+                    sinks.append(Sink(self._open_filtered_log(log), filters))
                 self._tee.follow(path, prefix, sinks, from_end=from_end)
 
     def end_round(self) -> None:
         """Flush the remaining output. Call this after the current workers have exited."""
         is_shown = self._tee.flush_and_close_files()
         # If the flush timed out, leave the filtered logs open: the background thread may still write to them.
-        for fd in self._filtered_log_fds.values() if is_shown else ():
-            os.close(fd)
+        if is_shown:
+            for fd in self._filtered_log_fds.values():
+                os.close(fd)
         self._filtered_log_fds.clear()
 
     def close(self) -> None:
@@ -170,7 +165,10 @@ class Tee:
             self._thread.start()
 
     def flush_and_close_files(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
-        """Return False if the flush times out, for example because the console is blocked."""
+        """Copy the rest of each file, and stop following it.
+
+        Return False if the flush times out, for example because the console is blocked.
+        """
         if self._thread is None:
             return True
         is_shown = threading.Event()

@@ -1,6 +1,11 @@
 """Combines the imports that the workers reported into a list of modules to preload. Does no I/O.
 
 To speed up restarts, a *standby* process imports these modules in advance and later forks the new workers.
+
+A report comes from ``hook.import_log``. Each of its ``modules`` is a name, a file, and an index into
+``changes``, which lists the environments in which the imports ran. ``own`` names the user's modules, which
+are never preloaded. A *volatile* environment variable differs between workers or restarts, so no preloaded
+module may read it.
 """
 
 from __future__ import annotations
@@ -127,12 +132,6 @@ class Plan:
         self._volatile.update(PER_NODE_ENV_VARS, *(node.volatile for node in nodes))
         self.add([asdict(node) for node in nodes], [node.environment for node in nodes])
         return {key: value for key, value in nodes[0].environment.items() if key not in self._volatile}
-
-    def node_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> NodeImports:
-        """Return the imports of one worker, whose report was passed to ``add``."""
-        own = sorted(self._user_modules)
-        volatile = sorted(self._volatile)
-        return NodeImports(report["modules"], report["changes"], own, volatile, environment)
 
     def published_imports(self, environment: dict[str, str], read: Collection[str]) -> NodeImports:
         """Return what to publish for the spares.

@@ -73,12 +73,12 @@ class Workers:
             NodeUnfit: this node lacks the resources for another process.
         """
         futures = []
-        for one in starts:
-            name = f"{self._link.worker_prefix}{one.local_rank}"
-            self._register(name, one.command)
-            output = replace(one.output, forker=forker)
+        for worker in starts:
+            name = f"{self._link.worker_prefix}{worker.local_rank}"
+            self._register(name, worker.command)
+            output = replace(worker.output, forker=forker)
             futures.append(
-                self._manager.begin_start(name, 0.0, {**self._link.variables, **one.environment}, output)
+                self._manager.begin_start(name, 0.0, {**self._link.variables, **worker.environment}, output)
             )
         try:
             have_started = all(future.result() for future in futures)

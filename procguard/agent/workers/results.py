@@ -122,8 +122,10 @@ class RoundState:
 
     def result(self, state: WorkerState) -> RunResult:
         if state is WorkerState.SUCCEEDED:
-            return RunResult(state, {one.global_rank: None for one in self.group.workers[: len(self._exits)]})
-        return RunResult(state, failures={one.rank: one for one in self.failures().values()})
+            return RunResult(
+                state, {worker.global_rank: None for worker in self.group.workers[: len(self._exits)]}
+            )
+        return RunResult(state, failures={failure.rank: failure for failure in self.failures().values()})
 
     def failures(self) -> dict[int, ProcessFailure]:
         """The failures so far, by local rank."""

@@ -14,6 +14,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -42,6 +43,11 @@ def position_of(environment: Mapping[str, str]) -> str:
     return digest([environment.get(name, "") for name in ("REPLICA_GROUP_ID", "GROUP_RANK")])
 
 
+class _Publication(NamedTuple):
+    position: str
+    imports: NodeImports
+
+
 class SharedImports:
     """Reads the other nodes' imports until ``stop_reading``, and publishes this node's.
 
@@ -56,7 +62,7 @@ class SharedImports:
         self._key = key
         self._versions: dict[str, tuple[int, int]] = {}
         self._modified_at: dict[str, int] = {}
-        self._own: tuple[str, NodeImports] | None = None
+        self._own: _Publication | None = None
         self._is_reading = True
         self._closed = threading.Event()
         self._thread = start_thread("procguard-shared-imports", self._run)
@@ -65,7 +71,9 @@ class SharedImports:
     def of_job(
         cls, command: Sequence[str], environment: Mapping[str, str], log_level: int = logging.WARNING
     ) -> SharedImports | None:
-        """Return None unless the nodes of the job have a checkpoint directory and run a command.
+        """Start sharing the imports of the job that ``environment`` describes.
+
+        Return None unless the nodes of the job have a checkpoint directory and run a command.
 
         A bucket does not count: the files may hold secrets, and it cannot restrict them to one user.
         """
@@ -80,7 +88,8 @@ class SharedImports:
         self._is_reading = False
 
     def publish(self, position: str, imports: NodeImports) -> None:
-        if (own := (position, replace(imports, key=self._key))) != self._own:
+        own = _Publication(position, replace(imports, key=self._key))
+        if own != self._own:
             self._own = own
 
     def close(self) -> None:
@@ -97,7 +106,7 @@ class SharedImports:
             elif own is not None and time.monotonic() >= touch_at:
                 touch_at = time.monotonic() + TOUCH_S
                 with suppress(OSError):
-                    os.utime(self._place / f"{PREFIX}{own[0]}")
+                    os.utime(self._place / f"{PREFIX}{own.position}")
             with suppress(OSError):
                 for name in os.listdir(self._place) if self._is_reading else ():
                     if name.startswith(PREFIX) and "." not in name:
@@ -106,7 +115,7 @@ class SharedImports:
                 break
         if written is not None:
             with suppress(OSError):
-                (self._place / f"{PREFIX}{written[0]}").unlink()
+                (self._place / f"{PREFIX}{written.position}").unlink()
 
     def _write(self, position: str, imports: NodeImports) -> None:
         path = self._place / f"{PREFIX}{position}"
@@ -131,6 +140,7 @@ class SharedImports:
                 partial.unlink()
 
     def _read(self, name: str) -> None:
+        """Load a node's file, once a change of its modification time has shown that the node is running."""
         with suppress(OSError, ValueError), opened(self._place / name, os.O_RDONLY | os.O_NOFOLLOW) as file:
             status = os.fstat(file)
             version = status.st_ino, status.st_size

@@ -172,11 +172,13 @@ class Standby:
 
     def _discard(self, problem: str) -> None:
         self._is_ready = False
-        process, self._process, self._cold_start_reason = self._process, None, problem
+        process, self._process = self._process, None
+        self._cold_start_reason = problem
         if process:
             process.close()
 
     def _run(self) -> None:
+        """Poll the workers until their imports have settled, preload those, and repeat that after a change."""
         previous = None
         learned = None
         polls = 0
@@ -206,9 +208,8 @@ class Standby:
             if self._needs_preload and self._plan:
                 with self._lock:
                     self._needs_preload = False
-                    if (
-                        read := self._preload(self._plan, starts[0].command, starts[0].environment)
-                    ) is not None:
+                    read = self._preload(self._plan, starts[0].command, starts[0].environment)
+                    if read is not None:
                         variables = {
                             key: value
                             for key, value in starts[0].environment.items()
@@ -226,6 +227,7 @@ class Standby:
             self._shared.publish(position_of({**self._environment, **self._starts[0].environment}), imports)
 
     def _borrow(self) -> None:
+        """On a spare, preload what the other nodes have published."""
         nodes = self._shared.nodes if self._shared else {}
         was_killed = self._needs_preload or (self._process is not None and self._process.has_exited)
         if len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
@@ -297,6 +299,7 @@ class Standby:
             self._warn(f"later imports are not preloaded, because {patch.text}")
 
     def _should_rest(self, is_cpu_busy: bool) -> bool:
+        """Return whether to suspend the standby's imports, so that they do not slow training."""
         if self.duty is Duty.RELEASE:
             raise InterruptedError("it was released")
         has_workers = bool(self._starts)
@@ -308,7 +311,10 @@ class Standby:
         )
 
     def _preload(self, plan: Plan, command: Sequence[str], variables: Mapping[str, str]) -> list[str] | None:
-        """Return the environment variables that the modules have read, or None if no standby is ready."""
+        """Import the plan's modules in the standby, and start over without any that prove unsafe.
+
+        Return the environment variables that the modules have read, or None if no standby is ready.
+        """
         self._record_event("standby importing")
         try:
             for _ in range(PRELOAD_ATTEMPTS_MAX):

@@ -1,4 +1,8 @@
-"""The launcher's end of a standby process, which runs ``procguard.hook.standby``."""
+"""The launcher's end of a standby process, which runs ``procguard.hook.standby``.
+
+The *standby* imports the script's packages in advance (``load``), and forks the workers of a restart
+(``fork_for``). A worker that is *on trial* checks that the fork has not changed its behavior.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Decides when the standby imports, and which attempts are on trial. Does no I/O.
 
+The *standby* is a process that imports the script's packages in advance. An attempt is *warm* if its workers
+are forked from the standby, and *cold* otherwise.
+
 A warm attempt is *on trial* until its first step. If it fails or hangs by then, the standby may be the cause,
 so the job retries it with new processes. The recovery policy decides which attempts are cold.
 """
@@ -85,8 +88,10 @@ class WarmPolicy:
         if self._has_memory and may_have_standby:
             self._has_memory = facts.spare_bytes >= 0
         else:
-            fits = facts.next_buffer_bytes <= facts.spare_bytes
-            self._has_memory = facts.spare_bytes >= STANDBY_BYTES + fits * facts.next_buffer_bytes
+            needed_bytes = STANDBY_BYTES
+            if facts.next_buffer_bytes <= facts.spare_bytes:  # a snapshot buffer that fits has priority
+                needed_bytes += facts.next_buffer_bytes
+            self._has_memory = facts.spare_bytes >= needed_bytes
 
     def attempt_began(self, *, is_warm: bool) -> None:
         self._has_begun = True

@@ -1,4 +1,9 @@
-"""Collects the facts for ``WarmPolicy``, and applies its decisions to the standby."""
+"""Collects the facts for ``WarmPolicy``, and applies its decisions to the standby.
+
+The *standby* is a process that imports the script's packages in advance, so that a restart can fork its
+workers from it. The policy decides when the standby may use memory and CPU time, and when a start must be
+cold.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from procguard.wire.recovery_messages import Decision
 
 
 class WarmRestarts:
-    """Use it only from the agent's thread."""
+    """The agent's interface to warm restarts. Use it only from the agent's thread."""
 
     def __init__(self, plan: JobPlan, standby: Standby, hook: WorkerHook, snapshots: SnapshotServer) -> None:
         self.policy = WarmPolicy(plan)
@@ -58,7 +63,10 @@ class WarmRestarts:
         standby.duty = policy.duty
 
     def _fork_with_store(self, forker: Forker, first: WorkerStart, *worker: Any) -> MainProcess | None:
-        """The launcher can adopt a forked process only once it has begun to start workers."""
+        """Fork the process that hosts the ``TCPStore``, unless it exists, and then a worker.
+
+        The launcher can adopt a forked process only once it has begun to start workers.
+        """
         self._hook.prepare_store(partial(self._standby.fork_store, first))
         return forker(*worker)
 
