@@ -1,4 +1,9 @@
-"""``procguard drain --whole-job`` through the checkpoint directory. See ``admin.stop_requests``."""
+"""``procguard drain --whole-job`` through the checkpoint directory. See ``admin.stop_requests``.
+
+The command writes a request file that one launcher polls: the holder of the lighthouse's *lease* or, in a job
+on one node, the launcher whose *stop token* is in the launch's record. That launcher accepts the request by
+deleting the file. The command then follows the record and the lease until the job has exited.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,10 @@ ACCEPTED = "The job will save its state and stop"
 
 
 def request_stop(job: JobDirectory, reason: str, timeout_s: float, *, waits: bool) -> None:
-    """With ``waits``, raise ``JobExited`` at the end. Otherwise return once the job has the request."""
+    """Request that the job in a directory saves its state and stops.
+
+    With ``waits``, raise ``JobExited`` at the end. Otherwise return once the job has the request.
+    """
     job.await_write(timeout_s)
     if not _recipient(job):
         if job.is_running:

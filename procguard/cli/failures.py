@@ -116,7 +116,10 @@ def _as_json(failure_data: FailureData) -> dict[str, Any]:
             {
                 "job_id": job.job_id,
                 "cost": as_json(job.cost),
-                "incidents": [{**as_json(one), "at": failure_data.at - one.age_s} for one in job.incidents],
+                "incidents": [
+                    {**as_json(incident), "at": failure_data.at - incident.age_s}
+                    for incident in job.incidents
+                ],
                 "health": as_json(job.health),
             }
             for job in failure_data.jobs
@@ -136,7 +139,7 @@ def _print_failures(failure_data: FailureData, count: int) -> None:
         for line in health.outcome_lines(job.outcome):
             click.echo(printable(line))
         notable = incidents.notable_incidents(job.incidents)
-        rows = [incidents.row(one, failure_data.at) for one in notable[-count:]]
+        rows = [incidents.row(incident, failure_data.at) for incident in notable[-count:]]
         _print_table(incidents.HEADINGS, rows, incidents.RIGHT_ALIGNED_COLUMNS)
         if job.health:
             _print_table(health.HEADINGS, health.incident_rows(job.health, failure_data.at)[-count:])
@@ -144,7 +147,7 @@ def _print_failures(failure_data: FailureData, count: int) -> None:
         shown = failure_data.failures[:count]
         kept = f"The guard recorded {incidents.pluralize(len(failure_data.failures), 'failure')}"
         click.echo(f"{kept}; run `procguard failures WORKER` for a worker's latest report" if shown else kept)
-        rows = [worker_failures.row(one) for one in reversed(shown)]
+        rows = [worker_failures.row(failure) for failure in reversed(shown)]
         _print_table(worker_failures.HEADINGS, rows)
 
 
@@ -196,7 +199,10 @@ def report(
 
 
 def _is_one_world(directory: str) -> bool:
-    """The lighthouse of such a job does not know its steps or its workers' failures."""
+    """Return whether the directory's newest launch has no replicas.
+
+    The lighthouse of such a job does not know its steps or its workers' failures.
+    """
     record = JobDirectory(directory).record
     return record is not None and mode_of([record]) == "one_world"
 

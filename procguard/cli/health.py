@@ -47,7 +47,8 @@ def format_save_status(state: SavedState) -> str:
         checkpoint = (
             f"checkpoint of step {state.checkpoint_step} {format_duration(state.checkpoint_age_s)} ago"
         )
-    return f"{snapshot}, {checkpoint}" + "; writing is failing, see the trainers' logs" * state.is_failing
+    warning = "; writing is failing, see the trainers' logs" if state.is_failing else ""
+    return f"{snapshot}, {checkpoint}{warning}"
 
 
 def progress(health: HealthView) -> str:

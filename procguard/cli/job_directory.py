@@ -1,4 +1,8 @@
-"""Reads what a checkpoint directory shows of its newest launch, and decides whether that still runs."""
+"""Reads what a checkpoint directory shows of its newest launch, and decides whether that still runs.
+
+A running job keeps rewriting the launch's *record* and, on several nodes, the *lease* that names its
+lighthouse. It counts as running if the record is recent, or if either file is seen to change.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,9 @@ CLOCK_SKEW_S_MAX = 3600.0
 
 
 class JobDirectory:
-    """The constructor and ``refresh`` raise ``UsageError`` if the directory cannot be read.
+    """A checkpoint directory as of the last ``refresh``, for commands such as ``status`` and ``drain``.
+
+    The constructor and ``refresh`` raise ``UsageError`` if the directory cannot be read.
 
     Attributes:
         launch: the name of the newest launch, or empty if there is none.

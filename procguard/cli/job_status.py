@@ -31,7 +31,10 @@ RETRY_S = 30.0
 def show_job(
     directory: str, job: str, keys: str | None, timeout: str, *, watch: bool, json_wanted: bool
 ) -> None:
-    """The arguments are unparsed. Without ``watch``, it fails after printing if the job is not running."""
+    """Print the status of the job in ``directory``, once or continuously.
+
+    The arguments are unparsed. Without ``watch``, it fails after printing if the job is not running.
+    """
     job_id = parsed("--job", parse_name, job) if job else ""
     view = _View(JobDirectory(directory), job_id, keys, timeout_of(timeout))
 
@@ -60,6 +63,8 @@ def show_job(
 
 
 class _View:
+    """The latest status of a job, from its directory and its lighthouse."""
+
     def __init__(self, job: JobDirectory, job_id: str, keys: str | None, timeout_s: float) -> None:
         self.job = job
         self._job_id = job_id
@@ -101,7 +106,10 @@ class _View:
         )
 
     def _newest_checkpoint(self) -> Saved | None:
-        """A record from an earlier release has none, and that of a killed job may lack the last one."""
+        """Return the newest readable checkpoint in the directory.
+
+        A record from an earlier release has none, and that of a killed job may lack the last one.
+        """
         directory = CheckpointDirectory(self.job.location)
         with suppress(OSError):
             for step in directory.steps():

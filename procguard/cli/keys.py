@@ -30,16 +30,16 @@ class _MultiValueCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         expanded: list[str] = []
         listing = False
-        named = 0
+        has_value = False
         for word in args:
             if word.startswith("-"):
                 flag, given, _ = word.partition("=")
                 listing = flag == _MEMBERS
-                named = int(bool(given))
+                has_value = bool(given)
             elif listing:
-                if named:
+                if has_value:
                     expanded.append(_MEMBERS)
-                named += 1
+                has_value = True
             expanded.append(word)
         return super().parse_args(ctx, expanded)
 

@@ -21,7 +21,7 @@ State = Outcome | Literal["waiting", "starting", "running", "recovering", "stale
 
 
 class LaunchStatus(Struct):
-    """``docs/guides/status.md`` describes the fields."""
+    """The status of a job's newest launch. ``docs/guides/status.md`` describes the fields."""
 
     state: State
     is_running: bool
@@ -48,7 +48,10 @@ class LaunchStatus(Struct):
 def status_of(
     record: LaunchRecord | None, on_disk: Saved | None, *, is_running: bool, is_stale: bool = False
 ) -> LaunchStatus:
-    """``on_disk`` is the directory's newest checkpoint, which can be newer than the record."""
+    """Return the status of a launch, given its record.
+
+    ``on_disk`` is the directory's newest checkpoint, which can be newer than the record.
+    """
     if record is None:
         return LaunchStatus("waiting", is_running, step=on_disk.step if on_disk else 0, checkpoint=on_disk)
     checkpoint = max(

@@ -5,6 +5,10 @@ lighthouse forwards the request to the replica. ``Manager.should_stop()`` then r
 loop. Unlike ``procguard kill``, this loses no training step.
 
 The lighthouse does not persist drain requests, so the command resends them after a lighthouse restart.
+
+The command has two other forms. In a job without replicas, it moves the ranks of a host (``drain_host``).
+With ``--whole-job`` and ``--checkpoint-dir``, it stops the job through the lighthouse if it can, and
+otherwise through a file (``drain_directory``).
 """
 
 from __future__ import annotations
@@ -191,12 +195,14 @@ def _check_selection(
         target = find(lease.address, keys) if keys else operator_target(directory.name, timeout_s)
         for job in await_lighthouse(directory.name, target, timeout_s)[1].jobs:
             replicas = [member.replica_id for member in job.members if job.run is None]
-            if job_id in ("", job.job_id, job.job_id.removeprefix(JOB_PREFIX)) and replica in (
-                None,
-                *replicas,
-            ):
+            is_job = job_id in ("", job.job_id, job.job_id.removeprefix(JOB_PREFIX))
+            if is_job and (replica is None or replica in replicas):
                 return
-    words = [*([] if replica is None else [repr(replica)]), *([f"--job {job_id!r}"] if job_id else [])]
+    words = []
+    if replica is not None:
+        words.append(repr(replica))
+    if job_id:
+        words.append(f"--job {job_id!r}")
     raise UsageError(
         f"--whole-job stops everything that runs in {directory.name!r}, so {' '.join(words)} would have no "
         "effect; remove one of them"
@@ -204,7 +210,7 @@ def _check_selection(
 
 
 def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: float, *, waits: bool) -> None:
-    """Prefer the lighthouse, through which replicas agree on their last step."""
+    """Stop a whole job, preferably through the lighthouse, where replicas agree on their last step."""
     lease = job.held_lease
     target = None
     if keys and not (lease and lease.key):
@@ -252,7 +258,10 @@ def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, 
 
 
 def stop_requests(snapshot: Snapshot, reason: str) -> list[Drain]:
-    """Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM."""
+    """Return the requests that stop everything at a lighthouse.
+
+    Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM.
+    """
     jobs = [job for job in snapshot.jobs if job.run is None]
     live = [(job, member) for job in jobs for member in job.members if member.state <= MemberState.SUSPECT]
     if not live and not any(job.outcome and job.outcome.is_final for job in jobs):

@@ -162,7 +162,8 @@ def _workers(failures: Sequence[Mapping[str, Any]], reports: Sequence[Mapping[st
     since = f", the first at {format_local_time(failures[-1]['at'])}" if len(failures) > 1 else ""
     yield f"{pluralize(len(failures), 'failure')}{since}, the last at {format_local_time(failures[0]['at'])}."
     yield _table(
-        ("Class", "Failures", "Workers"), [(c, str(w.total()), _format_counts(w)) for c, w in ordered]
+        ("Class", "Failures", "Workers"),
+        [(label, str(workers.total()), _format_counts(workers)) for label, workers in ordered],
     )
     for report in reports:
         yield from _worker_report(report)

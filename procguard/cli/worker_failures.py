@@ -31,8 +31,8 @@ def row(failure: Failure) -> tuple[str, ...]:
 
 def select_failure(name: str, failures: Sequence[Failure]) -> Failure | None:
     """Return the failure whose ID is ``name``, or else the latest failure of the worker with that name."""
-    return next((f for f in failures if name == f["id"]), None) or next(
-        (f for f in failures if name == f["worker_id"]), None
+    return next((failure for failure in failures if name == failure["id"]), None) or next(
+        (failure for failure in failures if name == failure["worker_id"]), None
     )
 
 

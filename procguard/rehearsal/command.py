@@ -1,4 +1,8 @@
-"""Puts the runs of a rehearsal in order, and prints its progress and its verdict."""
+"""Puts the runs of a rehearsal in order, and prints its progress and its verdict.
+
+A *rehearsal* tests whether a script resumes correctly. It runs the script without faults (the *reference*),
+and then with kills and a preemption. If the two differ, a second reference shows what varies in every run.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ NO_UPDATE = (
 
 
 class Inconclusive(Exception):
-    """The reference cannot serve as one."""
+    """The run without faults has failed or is too short, so nothing can be compared with it."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -111,7 +115,10 @@ class Rehearsal:
         return run
 
     def _run(self, name: str, reference: Run | None, faults: Sequence[Fault] = (), victim: int = 0) -> Run:
-        """All names have one length, because binary output files store the lengths of their paths."""
+        """Run the job once in the subdirectory ``name``. The faults hit the rank ``victim``.
+
+        All names have one length, because binary output files store the lengths of their paths.
+        """
         instructions = Instructions(
             list(faults), victim, str(self.root / "reference-1"), self._real_directory
         )

@@ -1,6 +1,9 @@
 """Compares the run that had faults with the references.
 
 Anything in which two references differ is noise, and says nothing about a resume.
+
+A *reference* is a rehearsal's run without faults. Runs are compared at each optimizer update, in *aspects*
+such as the weights and the batch.
 """
 
 from __future__ import annotations
@@ -34,12 +37,12 @@ def reproducible_aspects(references: Sequence[Run]) -> list[str]:
     aspects = [
         aspect
         for aspect, field in _FIELDS.items()
-        if any(getattr(one, field) for one, _ in pairs)
-        and all(getattr(one, field) == getattr(other, field) for one, other in pairs)
+        if any(getattr(update, field) for update, _ in pairs)
+        and all(getattr(update, field) == getattr(other, field) for update, other in pairs)
     ]
     if lengths_of(references[0]) == lengths_of(references[-1]):
         aspects.append(LENGTH)
-    if all(one.before == other.before for one, other in pairs if one.number == 1):
+    if all(update.before == other.before for update, other in pairs if update.number == 1):
         aspects.append(INITIAL_WEIGHTS)
     return aspects
 

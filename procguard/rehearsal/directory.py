@@ -1,4 +1,8 @@
-"""The files of one run, through which the rehearsal and its probes communicate."""
+"""The files of one run, through which the rehearsal and its probes communicate.
+
+A *probe* is the code that a rehearsal loads into each worker. It reads the instructions, marks each fault
+that it injects, and appends each optimizer update to its *trace*.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from procguard.system.decoding import resolved
 
 
 class RunDirectory:
-    """A trace is one process's JSON lines: an ``Attempt``, and then its updates."""
+    """The directory of one run of the script.
+
+    A trace is one process's JSON lines: an ``Attempt``, and then its updates.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

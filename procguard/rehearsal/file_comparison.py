@@ -1,4 +1,7 @@
-"""Compares the output files of the run that had faults with those of the references."""
+"""Compares the output files of the run that had faults with those of the references.
+
+A *reference* is a rehearsal's run without faults. A difference counts only where the references agree.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ def compare_files(references: Sequence[Run], run: Run) -> FileComparison:
 
 
 def _other_part(first: Output, second: Output, actual: Output) -> str:
+    """Describe the first named value in which only ``actual`` differs, or return an empty string."""
     for name in first.parts | actual.parts:
         expected = first.parts.get(name, "nothing")
         found = actual.parts.get(name, "nothing")
@@ -59,7 +63,10 @@ def _other_part(first: Output, second: Output, actual: Output) -> str:
 
 
 def _lost_line(first: Output, second: Output, actual: Output) -> str:
-    """A restart may add lines, because it repeats steps and logs its start. All others must stay in order."""
+    """Describe the first line of both references that ``actual`` lacks, or return an empty string.
+
+    A restart may add lines, because it repeats steps and logs its start. All others must stay in order.
+    """
     remaining = iter(actual.lines)
     for line, repeated in zip(first.lines, second.lines, strict=False):
         if line == repeated and line not in remaining:

@@ -1,4 +1,8 @@
-"""Chooses the updates at which a rehearsal injects its faults."""
+"""Chooses the updates at which a rehearsal injects its faults.
+
+An *update* is one optimizer step of the run without faults. The plan has a kill early in the job, two kills
+around the end of an epoch if there is one, and a late preemption.
+"""
 
 from __future__ import annotations
 

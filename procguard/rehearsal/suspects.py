@@ -1,4 +1,8 @@
-"""Names the script's variables that differ from the reference at a resume, the likeliest cause first."""
+"""Names the script's variables that differ from the reference at a resume, the likeliest cause first.
+
+A rehearsal records the variables at each optimizer update, in a run with faults and in a *reference* without.
+A variable that returns to its initial value at a resume is probably missing from the saved state.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ class Suspect(NamedTuple):
 
     @property
     def doubts(self) -> tuple[bool, ...]:
+        """A sort key with the reasons why this variable may be harmless, the strongest first."""
         return self.is_constant, not self.has_started_over, self.is_periodic, not self.is_lasting
 
     def __str__(self) -> str:
@@ -86,8 +91,8 @@ def _values_at(updates: Sequence[Update], number: int) -> dict[str, str]:
 
 def _differing(first: Sequence[Update], second: Sequence[Update]) -> set[str]:
     labels: set[str] = set()
-    for one, other in zip(first, second, strict=False):
-        labels.update(label for label, _ in one.variables.items() ^ other.variables.items())
+    for update, other in zip(first, second, strict=False):
+        labels.update(label for label, _ in update.variables.items() ^ other.variables.items())
     return labels
 
 

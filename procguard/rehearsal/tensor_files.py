@@ -130,7 +130,10 @@ def _torch_tensors(archive: zipfile.ZipFile) -> dict[str, str]:
 
 
 def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int:
-    """A resumed tensor may have other strides, or another place in its storage, so only its values count."""
+    """Return a checksum of a stored tensor's type, shape and values.
+
+    A resumed tensor may have other strides, or another place in its storage, so only its values count.
+    """
     storage, offset, shape, strides = tensor.arguments[:4]
     _, kind, key, _, elements = storage
     member = archive.getinfo(f"{root}/data/{key}")

@@ -1,4 +1,9 @@
-"""Decides whether a rehearsal matches, and words what it has found."""
+"""Decides whether a rehearsal matches, and words what it has found.
+
+A *rehearsal* runs a script with faults, and without them as a *reference*. The comparison covers the
+optimizer updates after each fault, then the job's end, and then its output files. It stops at the first
+difference.
+"""
 
 from __future__ import annotations
 

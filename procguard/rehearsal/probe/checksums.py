@@ -36,7 +36,7 @@ def sampled_checksum(tensors: Iterable[Any]) -> int:
 
 
 def batch_checksum(batch: Any) -> int:
-    """Return 0 for a batch without tensors."""
+    """Return a checksum of samples of a batch's tensors, or 0 if it has none."""
     try:
         tensors = list(_tensors_in(batch, 0))
         return sampled_checksum(tensors) if tensors else 0

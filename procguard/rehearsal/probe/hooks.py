@@ -1,4 +1,8 @@
-"""Installs the probe before the script starts. Each patch waits until the script imports its module."""
+"""Installs the probe before the script starts. Each patch waits until the script imports its module.
+
+The *probe* is the code with which ``--rehearse`` records a worker's optimizer updates and injects faults. In
+a run without faults, which is the reference, it also turns off ProcGuard's saving.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The ``Checkpointer`` of a reference run. It counts steps, and saves and restores nothing."""
+"""The ``Checkpointer`` of a reference run. It counts steps, and saves and restores nothing.
+
+A rehearsal compares a run with faults to this reference, which must show how the script trains without
+ProcGuard. ``hooks`` therefore replaces ``Checkpointer`` with this class, which has the same interface.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,9 @@ from procguard.rehearsal.probe.checksums import batch_checksum
 
 
 class Passes:
-    """An epoch is one of ``Checkpointer.epochs``, or else a pass over the ``DataLoader`` that trains.
+    """Watches all ``DataLoader`` iterators of a rehearsed worker.
+
+    An epoch is one of ``Checkpointer.epochs``, or else a pass over the ``DataLoader`` that trains.
 
     That loader is the one that was read last before an update, which a validation loader never is.
 

@@ -15,6 +15,12 @@ FORCED_UPDATES = 4
 
 
 class SnapshotSteering:
+    """Patches a rehearsed worker's vote on whether to take a snapshot.
+
+    It votes for one in the ``FORCED_UPDATES`` up to the next fault's ``snapshot``, and against any after
+    that.
+    """
+
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
         self._is_ending_step = False

@@ -26,7 +26,9 @@ POLL_S = 0.05
 
 
 class Tracer:
-    """Of nested optimizers, only the innermost one's step counts as an update.
+    """Hooks into every optimizer of a rehearsed worker, and appends its updates to the worker's trace.
+
+    Of nested optimizers, only the innermost one's step counts as an update.
 
     Attributes:
         fault: the fault that ends this attempt, if one is left.

@@ -196,7 +196,7 @@ class Publisher:
         ]
         receipt = None
         if self._needs_grants and not posts_without_grant:
-            standing = Standing.WRITER if self._is_writer else Standing(bool(record.feeds))
+            standing = self._standing(record)
             receipt = self._report(standing, account, alerts, is_leaving)
         if receipt is not None:
             self._post([alert for alert in alerts if alert.key in receipt.granted], is_down=is_down)
@@ -215,6 +215,12 @@ class Publisher:
         if self._dashboard is not None and (self._recorder or not self._settings.has_replicas):
             self._dashboard.show(account, self._contact)
         return receipt
+
+    def _standing(self, record: LaunchRecord) -> Standing:
+        """Return how much of the account this launcher has, by which the lighthouse picks the reporter."""
+        if self._is_writer:
+            return Standing.WRITER
+        return Standing.MEMBER if record.feeds else Standing.WAITING
 
     def _record(self, outcome: Outcome | None) -> LaunchRecord:
         """Note the outcomes of the finished posts, and return a copy of the launch's record."""
