@@ -217,8 +217,8 @@ def test_all_pods_succeed_only_if_the_final_save_did_and_a_late_pod_does_not_tra
     assert "started" not in late.log
 
 
-@pytest.mark.release
-def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_path):
+@pytest.fixture
+def start_one_world_pod(tmp_path):
     pytest.importorskip("torch")
     container = containers()["one-world.yaml"]
     replaced = {"=gpu": "=1", "--auto-prepare": "--module", "/app/train.py": "tests.interop.loop_script"}
@@ -230,15 +230,35 @@ def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_pa
             stack.callback(pod.close)
             return pod
 
-        def training_pods():
-            return [pod for pod in pods if "trains from step" in pod.log]
+        yield start
 
-        pods = [start(name) for name in "abc"]
-        until(lambda: len(training_pods()) == 2, lambda: pods[0].log, LONG_DEADLINE_S)
-        deleted, survivor = training_pods()
-        (spare,) = set(pods) - {deleted, survivor}
-        assert deleted.terminate(container.pod["terminationGracePeriodSeconds"]) == 143
-        until(lambda: spare in training_pods(), lambda: survivor.log + spare.log, LONG_DEADLINE_S)
-        assert "from step 0" not in spare.log
-        (tmp_path / "train/finish").touch()
-        assert [survivor.exit_code(), spare.exit_code()] == [0, 0]
+
+@pytest.mark.release
+def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_path, start_one_world_pod):
+    container = containers()["one-world.yaml"]
+
+    def training_pods():
+        return [pod for pod in pods if "trains from step" in pod.log]
+
+    pods = [start_one_world_pod(name) for name in "abc"]
+    until(lambda: len(training_pods()) == 2, lambda: pods[0].log, LONG_DEADLINE_S)
+    deleted, survivor = training_pods()
+    (spare,) = set(pods) - {deleted, survivor}
+    assert deleted.terminate(container.pod["terminationGracePeriodSeconds"]) == 143
+    until(lambda: spare in training_pods(), lambda: survivor.log + spare.log, LONG_DEADLINE_S)
+    assert "from step 0" not in spare.log
+    (tmp_path / "train/finish").touch()
+    assert [survivor.exit_code(), spare.exit_code()] == [0, 0]
+
+
+@pytest.mark.release
+@pytest.mark.xfail(strict=True, reason="a node of one world that starts after the job's end waits for peers")
+def test_a_pod_of_one_world_that_starts_after_the_end_succeeds_without_training(
+    tmp_path, start_one_world_pod
+):
+    pods = [start_one_world_pod(name) for name in "ab"]
+    until(lambda: all("trains from step" in pod.log for pod in pods), lambda: pods[0].log, LONG_DEADLINE_S)
+    (tmp_path / "train/finish").touch()
+    assert [pod.exit_code() for pod in pods] == [0, 0]
+    late = start_one_world_pod("late")
+    assert late.exit_code() == 0 and "Resuming" not in late.log, late.log
