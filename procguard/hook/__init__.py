@@ -50,7 +50,8 @@ def install() -> None:
         from . import teardown
 
         atexit.register(teardown.skip_collection_after_exception)
-    if settings["prefix"].endswith("/0"):
+    is_local_rank_0 = settings["prefix"].endswith("/0")
+    if is_local_rank_0:
         from . import joining, sources
 
         joining.warn_of_ignored_accelerate_config()
@@ -63,7 +64,7 @@ def install() -> None:
             joining.auto_prepare()
         if is_replicated and os.environ.get("RANK") == "0":
             joining.warn_at_first_independent_step()
-        elif settings.get("reports_updates") and settings["prefix"].endswith("/0"):
+        elif settings.get("reports_updates") and is_local_rank_0:
             joining.report_first_step(settings["prefix"])
     try:
         from . import build_lock, monitor, tracebacks

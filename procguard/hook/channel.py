@@ -22,7 +22,10 @@ def send(connection: socket.socket, message: Any, fds: Sequence[int] = ()) -> No
 
 
 def receive_with_fds(connection: socket.socket) -> tuple[Any, list[int]]:
-    """Raises ``OSError`` on failure, including when the peer has closed the connection."""
+    """Return the next message and its file descriptors.
+
+    Raises ``OSError`` on failure, including when the peer has closed the connection.
+    """
     header, fds, _, _ = socket.recv_fds(connection, HEADER_BYTES, FDS_MAX)
     header += _read(connection, HEADER_BYTES - len(header))
     return json.loads(_read(connection, int.from_bytes(header, "big"))), fds

@@ -88,12 +88,16 @@ class ExceptionLog:
         exit_call, at_exit = self._exit if is_exiting else ([], None)
         exception = self.describe(current_exception, "now") or at_exit
         if exception is None and (logged := self._logged):
-            (exception, then) = logged
-            now = self._get_progress()
-            has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
+            (exception, progress_then) = logged
+            progress_now = self._get_progress()
+            has_continued = any(
+                done > progress_then.get(group, (0, 0))[0] for group, (_, done) in progress_now.items()
+            )
             # A hang during training can take a long time to detect, so in that case an exception is still a
             # possible cause even if it is older than ``RECENT_S``.
-            if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
+            if has_continued or (
+                (is_exiting or not progress_now) and time.time() - exception["at"] > RECENT_S
+            ):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}
 

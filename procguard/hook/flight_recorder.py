@@ -66,7 +66,8 @@ class FlightRecorder:
     def __init__(self) -> None:
         self._members: dict[str, list[int]] = {}
         """Global ranks by group name. Retained after ``destroy_process_group``."""
-        self._is_active = self._has_failed = False
+        self._is_active = False
+        self._has_failed = False
         self._compiled_at = 0.0
         self._compile_until = float("inf")
 

@@ -51,9 +51,10 @@ def holder(pid: int, location: Sequence[int] | None) -> Holder | None:
     """Return the holder of a process's GIL, or None if the GIL is free or cannot be read."""
     if not location:
         return None
+    gil_address, thread_id_offset = location
     try:
-        _, state, is_locked, switches = _GIL.unpack(_read(pid, location[0], _GIL.size))
-        (thread,) = struct.unpack("L", _read(pid, state + location[1], struct.calcsize("L")))
+        _, state, is_locked, switches = _GIL.unpack(_read(pid, gil_address, _GIL.size))
+        (thread,) = struct.unpack("L", _read(pid, state + thread_id_offset, struct.calcsize("L")))
     except (OSError, OverflowError, struct.error):
         return None
     return Holder(thread, switches) if is_locked == 1 else None

@@ -1,6 +1,10 @@
 """Records a worker's imports in order, with the environment and ``sys.path`` in effect for each.
 
 For warm restarts, a *standby* process replays these imports in advance and then forks the new workers.
+
+The log also has *markers*, whose names begin with ``=``. They record at which point the script reached a
+line, added an import finder, or changed the process. Imports that may depend on such a change are not
+preloaded.
 """
 
 from __future__ import annotations
@@ -85,6 +89,7 @@ class ImportLog:
         return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
+        """Return the log for ``preload_plan``. A *position* in it is a number of preceding modules."""
         modules = []
         own = self._stubs()
         positions = {}

@@ -67,10 +67,13 @@ class Inspector:
         self._threads: dict[str, Any] = {}
         self._stacks_fd = -1
         self._counters: list[str] = []
-        self._dump: tuple[object, dict[str, Any]] = None, {}
-        self._changed_at = self._polled_at = 0.0
+        self._dump: dict[str, Any] = {}
+        self._dump_key: object = None
+        self._changed_at = 0.0
+        self._polled_at = 0.0
         self._uncaught: Exception | None = None
-        self._has_recorded = self._has_exited = False
+        self._has_recorded = False
+        self._has_exited = False
 
     def install(self) -> None:
         """Install the crash, exception and exit handlers. Call this before starting any thread."""
@@ -129,7 +132,8 @@ class Inspector:
             counters = self._recorder.counters()
             self._polled_at = time.monotonic()
             if counters != self._counters or not counters:
-                self._counters, self._changed_at = counters, self._polled_at
+                self._counters = counters
+                self._changed_at = self._polled_at
             return counters
 
     def state(self) -> dict[str, Any]:
@@ -166,11 +170,15 @@ class Inspector:
             return self._nccl.observe(innermost, groups) if is_held and uses_nccl() else {}
 
     def _cached_collectives(self, counters: list[str]) -> dict[str, Any]:
-        """A dump holds the GIL for milliseconds. It lags behind the counters, so the cache also expires."""
+        """Return the latest collectives, from a cache while ``counters`` are unchanged.
+
+        A dump holds the GIL for milliseconds. It lags behind the counters, so the cache also expires.
+        """
         key = counters, time.monotonic() // DUMP_CACHE_S
-        if key != self._dump[0]:
-            self._dump = key, self._collectives(with_stacks=False)
-        return self._dump[1]
+        if key != self._dump_key:
+            self._dump = self._collectives(with_stacks=False)
+            self._dump_key = key
+        return self._dump
 
     def has_pending_call(self) -> bool | None:
         with self._locked(0.1) as is_held:

@@ -27,7 +27,10 @@ NOT_JOINED = (
 
 
 def auto_prepare() -> None:
-    """Exits if ProcGuard is missing, because Python would ignore an exception and run the script as it is."""
+    """Apply ``--auto-prepare`` in this worker.
+
+    Exits if ProcGuard is missing, because Python would ignore an exception and run the script as it is.
+    """
     try:
         importlib.import_module("procguard.adapters.auto").auto_prepare()
     except (ImportError, SyntaxError) as error:
@@ -41,11 +44,15 @@ def auto_prepare() -> None:
 
 
 def warn_at_first_independent_step() -> None:
+    """Warn if this replica makes an optimizer step without having joined its job."""
     after_import("torch.optim.optimizer", _watch_optimizers)
 
 
 def report_first_step(prefix: str) -> None:
-    """The launcher warns if the script has not used its checkpoint directory by then."""
+    """Create a file for the launcher at the first optimizer step.
+
+    The launcher warns if the script has not used its checkpoint directory by then.
+    """
     after_import("torch.optim.optimizer", partial(_mark_first_step, f"{prefix}{UPDATED_SUFFIX}"))
 
 

@@ -98,7 +98,8 @@ class Monitor:
                 if not os.path.exists(f"{self._path}.sock"):
                     # Recreate the deleted socket file. This fails while its directory is missing.
                     with suppress(OSError):
-                        fd, old = self._listen(), fd
+                        old = fd
+                        fd = self._listen()
                         os.close(old)
                         self._inspector.reopen()
                 self._report_progress()

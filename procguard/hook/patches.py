@@ -1,4 +1,8 @@
-"""Finds code that was put into another package's module, where it can affect the imports that follow."""
+"""Finds code that was put into another package's module, where it can affect the imports that follow.
+
+A warm restart imports packages before the script runs, and so before the script's monkey patches.
+``import_log`` reports these findings, so that the imports after such a patch are not preloaded.
+"""
 
 from __future__ import annotations
 

@@ -54,6 +54,8 @@ VIRTUAL_FILES = ("/proc/", "/sys/", "/dev/")
 
 
 class Preloader:
+    """Imports modules while it observes their effects, through temporary patches of the standard library."""
+
     def __init__(self) -> None:
         self.environment = dict(os.environ)
         self.changes: dict[str, str | None] = {}
@@ -78,7 +80,7 @@ class Preloader:
         self._module_files: set[str] = set()
         self._changed_module_path = ""
         self._unchecked: list[str] = []
-        self._stack: list[str] = []
+        self._importing: list[str] = []
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
         self._user_modules: set[str] = set()
@@ -86,7 +88,8 @@ class Preloader:
         """Maps each thread and file descriptor to the module whose import created it, if any."""
         self._environ_copy_site: tuple[int, int] | None = None
         """The last call site of ``os.environ.keys()``. Used to recognize a ``dict(os.environ)`` copy."""
-        self._is_observing = self._ignore_python_rng = False
+        self._is_observing = False
+        self._ignore_python_rng = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
@@ -160,27 +163,28 @@ class Preloader:
         return unsafe
 
     def _mark_current_unsafe(self, problem: str) -> None:
-        if self._stack:
-            self._unsafe.setdefault(self._stack[-1], f"{self._stack[-1]} {problem}")
+        if self._importing:
+            self._unsafe.setdefault(self._importing[-1], f"{self._importing[-1]} {problem}")
 
     def _record_importer(self, name: str) -> None:
-        if self._stack:
-            self._importers.setdefault(name, set()).add(self._stack[-1])
+        if self._importing:
+            self._importers.setdefault(name, set()).add(self._importing[-1])
 
     def _check_side_effects(self) -> None:
         """If process state has changed, mark the module being imported as unsafe.
 
         Also marks the modules of the same package that were loaded since the last check.
         """
-        loaded, self._unchecked = self._unchecked, []
-        if (effect := self._side_effects.poll(ignore_python_rng=self._ignore_python_rng)) and self._stack:
-            package = self._stack[-1].partition(".")[0]
-            for name in (*loaded, self._stack[-1]):
+        loaded = self._unchecked
+        self._unchecked = []
+        if (effect := self._side_effects.poll(ignore_python_rng=self._ignore_python_rng)) and self._importing:
+            package = self._importing[-1].partition(".")[0]
+            for name in (*loaded, self._importing[-1]):
                 if name.partition(".")[0] == package:
                     self._unsafe.setdefault(name, f"{package} {effect} at import")
 
     def _record_new_resources(self) -> None:
-        current = self._stack[-1] if self._stack else ""
+        current = self._importing[-1] if self._importing else ""
         self._creators = {resource: self._creators.get(resource, current) for resource in _resources()}
 
     def _check_resources(self) -> None:
@@ -252,11 +256,11 @@ class Preloader:
         self._record_new_resources()
         # Checking for side effects is slow, so check only when an import enters or leaves a package.
         package = name.partition(".")[0]
-        importer = self._stack[-1] if self._stack else ""
+        importer = self._importing[-1] if self._importing else ""
         is_entry = not importer or package not in (importer.partition(".")[0], *STANDARD_LIBRARY)
         if is_entry:
             self._check_side_effects()
-        self._stack.append(name)
+        self._importing.append(name)
         for key in os.environ if name in NATIVE_READERS else ():
             if key.startswith(NATIVE_PREFIXES):
                 os.environ.get(key)  # records the read
@@ -274,7 +278,7 @@ class Preloader:
             if name == "torch.cuda":
                 self._block_cuda()
             self._record_new_resources()
-            self._stack.pop()
+            self._importing.pop()
 
     def _import_statement(
         self,
@@ -308,8 +312,8 @@ class Preloader:
             id(caller),
             caller.f_lasti,
         )
-        if self._stack and not is_copy and isinstance(key, (str, bytes)):
-            self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
+        if self._importing and not is_copy and isinstance(key, (str, bytes)):
+            self.readers.setdefault(os.fsdecode(key), []).append(self._importing[-1])
             value = environ._data.get(os.fsencode(key))
             self.values.setdefault(os.fsdecode(key), set()).add(None if value is None else os.fsdecode(value))
         return original(environ, key)
@@ -322,15 +326,15 @@ class Preloader:
         return original(file, mode, *args, **kwargs)
 
     def _getpid(self, original: Any) -> Any:
-        self._pid_readers.update(self._stack[-1:])
+        self._pid_readers.update(self._importing[-1:])
         return original()
 
     def _make_temporary(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         made = original(*args, **kwargs)
-        if self._stack and self._stack[-1] == JIT_INSTANTIATOR:
+        if self._importing and self._importing[-1] == JIT_INSTANTIATOR:
             self.directories.append(made)
-        elif self._stack:
-            self._temporary[made[1] if isinstance(made, tuple) else made] = self._stack[-1]
+        elif self._importing:
+            self._temporary[made[1] if isinstance(made, tuple) else made] = self._importing[-1]
         return made
 
     def _seed_globally(self, original: Any, *args: Any, **kwargs: Any) -> Any:

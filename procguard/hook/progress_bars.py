@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 def mark_streams() -> None:
-    """Call this periodically."""
+    """Create a file named after the inode of each stream that has a bar. Call this periodically."""
     # The script's threads can change the bars at any time, and a bar can write to any object.
     with suppress(Exception):
         directory = os.environ["PROCGUARD_LAUNCH_DIRECTORY"]

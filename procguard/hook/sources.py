@@ -17,7 +17,7 @@ _LIBRARIES = tuple(f"{os.path.dirname(path)}/" for path in (os.__file__, os.path
 
 def record_sources(directory: str) -> None:
     """Record the script now, and each module when it is imported."""
-    journal = os.path.join(directory, FILE_NAME)
+    log_path = os.path.join(directory, FILE_NAME)
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
     pid = os.getpid()
     get_filename = SourceFileLoader.get_filename
@@ -27,7 +27,7 @@ def record_sources(directory: str) -> None:
         if "-packages/" in path or path.startswith(_LIBRARIES) or path in recorded or os.getpid() != pid:
             return
         recorded.add(path)
-        with suppress(OSError), open(path, "rb") as source, open(journal, "a", encoding="ascii") as file:
+        with suppress(OSError), open(path, "rb") as source, open(log_path, "a", encoding="ascii") as file:
             file.write(json.dumps([os.path.abspath(path), attempt, zlib.crc32(source.read())]) + "\n")
 
     # An import calls this just before it reads the file. It has returned before any traceback could show it.

@@ -65,10 +65,8 @@ class Standby:
             if "modules" in request:
                 unsafe = self._preloader.load(request)
                 gc.freeze()  # keep garbage collection in workers from triggering copy-on-write
-                self._final, variables = (
-                    request["final"],
-                    [*self._preloader.readers, SYS_PATH_KEY, SEEDED_KEY],
-                )
+                self._final = request["final"]
+                variables = [*self._preloader.readers, SYS_PATH_KEY, SEEDED_KEY]
                 channel.send(
                     self._control, {"unsafe": unsafe, "modules": len(sys.modules), "variables": variables}
                 )
@@ -82,6 +80,7 @@ class Standby:
             channel.send(self._control, problem)
 
     def _find_problem(self, environment: dict[str, str]) -> str:
+        """Return why a forked worker would differ from a new process, or an empty string."""
         for key, readers in self._preloader.readers.items():
             if key != "PYTHONPATH" and environment.get(key) != self._initial.get(key):
                 return f"{key} changed, and {readers[0]} read it at import"

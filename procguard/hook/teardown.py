@@ -19,7 +19,10 @@ CLEANED_BY_EXIT = (
 
 
 def skip_collection_after_exception() -> None:
-    """An exit handler. It changes nothing if an object needs its finalizer, as an open gzip file does."""
+    """Flush open files and skip the final garbage collection, if an uncaught exception ended the script.
+
+    This exit handler changes nothing if an object needs its finalizer, as an open gzip file does.
+    """
     trace = getattr(getattr(sys, "last_value", None), "__traceback__", None)
     if trace is None or trace.tb_frame.f_back is not None:
         return

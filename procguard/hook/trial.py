@@ -1,4 +1,9 @@
-"""Lets a warm worker find out that it differs from a cold one, and request a cold retry."""
+"""Lets a warm worker find out that it differs from a cold one, and request a cold retry.
+
+A *warm* worker is forked from a standby process, which has imported its packages before the script ran. A
+*cold* worker is a new process. They differ if the script sets an environment variable that such an import
+reads.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +14,20 @@ FILE_NAME = "0.difference"
 
 
 class Trial:
-    """``variables`` has the acceptable values of each environment variable that a preloaded module read."""
+    """The check of one warm worker.
+
+    ``variables`` has the acceptable values of each environment variable that a preloaded module read.
+    """
 
     def __init__(self, directory: str, variables: dict[str, set[str | None]]) -> None:
         self._path = os.path.join(directory, FILE_NAME)
         self._variables = variables
 
     def difference(self) -> str:
-        """Call at the first step, when the script has set its environment variables."""
+        """Return how this worker differs from a cold one, or an empty string.
+
+        Call at the first step, when the script has set its environment variables.
+        """
         for key, values in self._variables.items():
             if os.environ.get(key) not in values:
                 return f"the script changed {key}, which a preloaded package had already read"

@@ -18,13 +18,18 @@ DEVICE_WAITS = "procguard.adapters.torch.model.device_waits"
 
 
 class WaitCounts:
-    """``has_pending_call`` returns whether a collective is unfinished, or None if that is unknown."""
+    """The samples of one worker since the launcher last took them.
+
+    ``has_pending_call`` returns whether a collective is unfinished, or None if that is unknown.
+    """
 
     def __init__(self, has_pending_call: Callable[[], bool | None]) -> None:
         self._has_pending_call = has_pending_call
         self._is_on = False
-        self._samples = self._waiting = 0
-        self._taken_s = self._taken_waiting_s = 0.0
+        self._samples = 0
+        self._waiting = 0
+        self._taken_s = 0.0
+        self._taken_waiting_s = 0.0
 
     def delay_s(self) -> float:
         """Return the time until the next sample. A fixed time could hit the same phase of every step."""

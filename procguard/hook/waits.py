@@ -73,7 +73,8 @@ def _is_native_wait(frame: FrameType, line: int) -> bool:
     Their methods are implemented in C++ and have no Python frames, so this inspects the caller's source line.
     A call such as ``threading.Event.wait()`` does not match, because it has a frame of its own.
     """
-    before, text = (linecache.getline(frame.f_code.co_filename, (line or 0) - n).rstrip() for n in (1, 0))
+    before = linecache.getline(frame.f_code.co_filename, (line or 0) - 1).rstrip()
+    text = linecache.getline(frame.f_code.co_filename, line or 0).rstrip()
     loop = _POLLING_LOOP.match(f"{before}\n{text}")
     for receiver, method in _NATIVE_CALL.findall(loop[1] if loop else text):
         if method == "wait":

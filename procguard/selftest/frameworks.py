@@ -45,7 +45,7 @@ def train_with(framework: str, workload: Workload, committed: Callable[[int], No
 
 
 def _train_transformers(transformers: Any, workload: Workload, committed: Callable[[int], None]) -> None:
-    class Journal(transformers.TrainerCallback):  # type: ignore[misc]
+    class ReportCommits(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             committed(state.global_step)
 
@@ -75,7 +75,7 @@ def _train_transformers(transformers: Any, workload: Workload, committed: Callab
         arguments,
         train_dataset=[{"tokens": tokens} for tokens in workload.tokens],
         optimizers=(workload.optimizer, None),
-        callbacks=[Journal()],
+        callbacks=[ReportCommits()],
     ).train()
 
 

@@ -1,4 +1,4 @@
-"""Runs one job of the self-test in its own directory, and reads the journal of its workers."""
+"""Runs one job of the self-test in its own directory, and reads the steps that its workers commit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from procguard.demo.processes import running_tagged, tagged_environment
 from procguard.errors import ProcGuardError
 from procguard.selftest.records import (
     AUTO,
-    JOURNAL_FILE,
+    COMMITS_FILE,
     MACHINE_FILE,
     MISMATCH_FILE,
     PLAIN,
@@ -50,11 +50,11 @@ class Job:
         self._directory = directory
         self._deadline = deadline
         self._log = directory / "log"
-        self._journal = directory / JOURNAL_FILE
+        self._commits_file = directory / COMMITS_FILE
         self._wait_s = WAIT_SHARE * (deadline - time.monotonic())
         directory.mkdir()
         self._log.touch()
-        self._journal.touch()
+        self._commits_file.touch()
         self.commits: list[Commit] = []
 
     def describe_machine(self) -> Machine:
@@ -94,10 +94,11 @@ class Job:
         return max((commit.step for commit in self.commits), default=0)
 
     def wait(self, condition: Callable[[], bool]) -> None:
+        """Read new commits until ``condition`` holds. Raises ``JobFailed`` on an exit or a timeout."""
         deadline = min(self._deadline, time.monotonic() + self._wait_s)
         while True:
             code = self.launcher.poll()
-            lines = self._journal.read_bytes().split(b"\n")[len(self.commits) : -1]
+            lines = self._commits_file.read_bytes().split(b"\n")[len(self.commits) : -1]
             for line in lines:
                 self._add(msgspec.json.decode(line, type=resolved(Commit)))
             if condition():

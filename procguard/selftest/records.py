@@ -9,7 +9,7 @@ WORLD = "one world"
 REPLICAS = "two replicas"
 AUTO = "auto-prepare"
 PLAN_FILE = "plan.json"
-JOURNAL_FILE = "journal.jsonl"
+COMMITS_FILE = "journal.jsonl"
 MACHINE_FILE = "machine.json"
 MISMATCH_FILE = "mismatch"
 """The last worker removes this file, and calls a collective that the others do not call."""
@@ -25,7 +25,7 @@ class Machine(Struct):
 
     @property
     def workers(self) -> int:
-        """An even number, because the two replicas must have the same size."""
+        """The number of workers. It is even, because the two replicas must have the same size."""
         return max(2, len(self.gpus) // 2 * 2)
 
 
@@ -39,7 +39,7 @@ class Plan(Struct):
 
     @property
     def workers(self) -> int:
-        """The frameworks do not let two workers share a GPU."""
+        """The number of workers in this mode. The frameworks do not let two workers share a GPU."""
         return 1 if self.mode == AUTO and len(self.machine.gpus) == 1 else self.machine.workers
 
 

@@ -1,4 +1,8 @@
-"""Turns the workers' journals into the rows of the self-test's table. Does no I/O."""
+"""Turns the workers' commits into the rows of the self-test's table. Does no I/O.
+
+A *commit* records one worker's step, with a fingerprint of its weights. The *reference* is the commits of
+plain PyTorch, and a *mode* is the way in which ProcGuard runs the job, such as with replicas.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class Row(NamedTuple):
 
 @dataclass
 class Fault:
-    """``first`` and ``end`` delimit the commits from the fault to the recovery, as indices of the journal."""
+    """An injected fault. The job's ``commits[first:end]`` are those from the fault to the recovery."""
 
     name: str
     first: int
@@ -108,11 +112,14 @@ def mismatch_problem(events: Events, rank: int) -> str:
 
 def judge_cost(mode: str, phase: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
     """Report the costs, which depend on the machine's load, and judge only the weights."""
-    own, plain = ([commit for commit in journal if commit.phase == phase] for journal in (commits, reference))
+    own = [commit for commit in commits if commit.phase == phase]
+    plain = [commit for commit in reference if commit.phase == phase]
     if not (own and plain):
         return Row(mode, phase, "skipped", "not measured")
-    step_s, plain_s = (max(commit.step_s for commit in group) for group in (own, plain))
-    peak, plain_peak = (max(commit.peak_bytes for commit in group) for group in (own, plain))
+    step_s = max(commit.step_s for commit in own)
+    plain_s = max(commit.step_s for commit in plain)
+    peak = max(commit.peak_bytes for commit in own)
+    plain_peak = max(commit.peak_bytes for commit in plain)
     detail = (
         f"step {step_s / plain_s:.2f}x ({step_s * 1000:.0f} ms), "
         f"memory {peak / plain_peak:.2f}x ({peak >> 20} MiB)"

@@ -64,7 +64,10 @@ def _transfer(storage: Storage) -> str:
 
 
 def _contend(storage: Storage) -> str:
-    """Launchers take the lighthouse's lease by creating a file, which only one of them may achieve."""
+    """Check that exactly one of several concurrent attempts creates a file.
+
+    Launchers take the lighthouse's lease by creating a file, which only one of them may achieve.
+    """
     contents = [bytes([number]) for number in range(CONTENDERS)]
     with ThreadPoolExecutor(CONTENDERS) as pool:
         created = list(pool.map(partial(storage.create, "lease"), contents))

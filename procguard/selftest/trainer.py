@@ -1,4 +1,8 @@
-"""One worker of the self-test. In a directory without a plan, it only describes the machine."""
+"""One worker of the self-test. In a directory without a plan, it only describes the machine.
+
+The worker trains in the mode that the plan names, and appends its steps to a file for the command. From the
+step ``timed_from`` on, it measures two *phases*: the eager model, and then the compiled one.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from procguard.adapters.torch import Checkpointer, ProcessGroupGloo, job_rank, p
 from procguard.selftest.frameworks import find_framework, train_with
 from procguard.selftest.records import (
     AUTO,
-    JOURNAL_FILE,
+    COMMITS_FILE,
     MACHINE_FILE,
     MISMATCH_FILE,
     PLAN_FILE,
@@ -43,7 +47,7 @@ PAUSE_S = 0.25
 
 
 class Phases:
-    """Selects the eager or the compiled model for each step, and writes the journal."""
+    """Selects the eager or the compiled model for each step, and records the commits."""
 
     def __init__(self, plan: Plan, workload: Workload, model: Any) -> None:
         self._plan = plan
@@ -76,8 +80,8 @@ class Phases:
         self.state["average"] = average.lerp(average.new_tensor(commit.fingerprint), AVERAGE_WEIGHT)
         commit.average = self.state["average"].tolist()
         commit.is_average_on_device = average.device == self._workload.device
-        with open(JOURNAL_FILE, "ab") as journal:
-            journal.write(msgspec.json.encode(commit) + b"\n")
+        with open(COMMITS_FILE, "ab") as file:
+            file.write(msgspec.json.encode(commit) + b"\n")
         if self._plan.timed_from is None:
             time.sleep(PAUSE_S)
 

@@ -15,7 +15,7 @@ from procguard.agent.command_line import accelerate_config, slurm
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.monitoring import monitoring_of
 from procguard.agent.command_line.options import parse
-from procguard.agent.command_line.slurm_stand_in import StandIn
+from procguard.agent.command_line.slurm_allocation import Allocation
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan
@@ -46,7 +46,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status = DONE
-    stand_in = None
+    allocation = None
     publisher = None
     treat_preemption_as_sigterm()  # the default action would lose the workers' snapshots
     console = LaunchConsole(is_command=True)
@@ -57,11 +57,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
             line = parse(words, os.environ)
             if line.options["rehearse"]:
                 os.execv(sys.executable, [sys.executable, "-m", "procguard.rehearsal", *words])
-            with log_output(LOG_FORMAT, level := log_level(os.environ), shared_after=1), launch_directory():
+            level = log_level(os.environ)
+            with log_output(LOG_FORMAT, level, shared_after=1), launch_directory():
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
-                    stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
-                    slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
+                    allocation = Allocation(line.options["checkpoint_dir"], os.environ)
+                    slurm.watch_first_node(os.environ, slurm.run_command, allocation.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
                 line, variables = accelerate_config.apply(line, os.environ)
                 os.environ.update(variables)
@@ -87,9 +88,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         console.close(status)
         if publisher is not None:
             publisher.close()
-    if stand_in is not None:
+    if allocation is not None:
         with log_output(LOG_FORMAT, "WARNING"):
-            stand_in.finish(status)
+            allocation.finish(status)
     raise SystemExit(status)
 
 
@@ -106,7 +107,10 @@ def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:
 
 @contextmanager
 def _recording_failed_start(plan: JobPlan, console: LaunchConsole) -> Iterator[None]:
-    """A launch that was rejected raises other errors, and leaves no record."""
+    """Record in the checkpoint directory if the block fails because the nodes never met.
+
+    A launch that was rejected raises other errors, and leaves no record.
+    """
     began_at = time.time()
     try:
         yield

@@ -22,7 +22,7 @@ from procguard.system.network.addresses import LOOPBACK
 
 
 def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
-    """Raises ``UsageError`` if the options conflict."""
+    """Return the plan of the launch. Raises ``UsageError`` if the options conflict."""
     program, arguments = _command(line, environment)
     plan = plan_of(_launch_config(line, environment), program, arguments, environment)
     plan = replace(
@@ -79,6 +79,7 @@ def _launch_config(line: CommandLine, environment: Mapping[str, str]) -> LaunchC
 
 
 def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
+    """Add what ``--replicas`` needs: the lighthouse, the job's IDs, and this node's rank and GPUs."""
     options = line.options
     settings = TrainerSettings.read(environment)
     nodes = plan.max_nodes
@@ -116,7 +117,12 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
         groups = max(1, plan.replicas // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
     own = place_groups(plan.replicas, nodes, node_rank or 0, gpus, workers)
-    default_id = f"run-{uuid4().hex[:12]}" if external else "" if plan.meets_in_directory else DEFAULT_JOB
+    if external:
+        default_id = f"run-{uuid4().hex[:12]}"
+    elif plan.meets_in_directory:
+        default_id = ""
+    else:
+        default_id = DEFAULT_JOB
     return replace(
         plan,
         run_id=job_id or default_id,

@@ -23,7 +23,7 @@ NAME_MAX = 255
 
 
 def monitoring_of(line: CommandLine, plan: JobPlan, environment: Mapping[str, str]) -> Monitoring:
-    """Raises ``UsageError`` if the options conflict."""
+    """Return the launcher's monitoring settings. Raises ``UsageError`` if the options conflict."""
     is_one_replica = _is_one_replica(plan, environment)
     inherited = {} if is_one_replica else _inherited({*KEYS} - line.given, environment)
     options = {**line.options, **inherited}

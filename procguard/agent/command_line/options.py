@@ -123,7 +123,7 @@ def with_defaults(line: CommandLine, defaults: Mapping[str, RawValue]) -> Comman
 
 
 def _warm_restart(options: Mapping[str, Any], given: Mapping[str, RawValue]) -> Any:
-    """Return None if the user has left the choice to the launcher."""
+    """Return the packages to preload, whether to restart warm, or None to let the launcher choose."""
     if options["no_warm_restart"]:
         return False
     return options["preload"] or (options["warm_restart"] if "warm_restart" in given else None)

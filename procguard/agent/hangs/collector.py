@@ -60,8 +60,10 @@ class Collector:
         """For each local rank, a state with only the global rank and the host set."""
         self._world_size = sum(node.local_world_size for node in round_.nodes)
         self._states: dict[int, RankState] = {}
-        self._is_stopping = self._is_final = False
-        self._stopped_for_hang = self._is_progress_overdue = False
+        self._is_stopping = False
+        self._is_final = False
+        self._stopped_for_hang = False
+        self._is_progress_overdue = False
         self._lock = threading.Lock()
 
     @property
@@ -152,17 +154,19 @@ class Collector:
         is_final = self._is_final
         pause_s = MIN_BACKOFF_S
         deadline = time.monotonic() + (OTHER_NODES_TIMEOUT_S if wait else 0.0)
-        notes: list[NodeReport] = []
+        reports: list[NodeReport] = []
         while (latest := self._exchange()) is not None:
-            notes = latest
-            complete = sum(note.is_final or not is_final for note in notes)
+            reports = latest
+            complete = sum(report.is_final or not is_final for report in reports)
             if complete >= len(self.round.nodes) or time.monotonic() >= deadline or should_stop_waiting():
                 break
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
-        states = [*(state for note in notes for state in note.ranks), *self._states.values()]
+        states = [*(state for report in reports for state in report.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
-        if links := self.broken_links or next(filter(None, (note.broken_links for note in notes)), None):
+        if links := self.broken_links or next(
+            filter(None, (report.broken_links for report in reports)), None
+        ):
             return Diagnosis(links.summary, details=found.details, hosts=links.hosts)
         # The progress timeout applies to the whole job, so it does not point to a rank. If it has expired and
         # the diagnosis found nothing, report where the ranks are stuck.
@@ -172,8 +176,11 @@ class Collector:
         )
 
     def failure_origin(self) -> FailureOrigin | None:
-        """Does not wait for other nodes, because the last one to stop its workers sees all final states."""
-        states = [state for note in self._exchange() or () if note.is_final for state in note.ranks]
+        """Return the node on which the round's failure began, or None if that is unknown.
+
+        Does not wait for other nodes, because the last one to stop its workers sees all final states.
+        """
+        states = [state for report in self._exchange() or () if report.is_final for state in report.ranks]
         return find_origin(self.round, states or [*self._states.values()], is_stalled=self._stopped_for_hang)
 
     def _was_waiting(self, local_rank: int) -> bool:
@@ -205,8 +212,8 @@ class Collector:
         if self._exchange_values is None:
             return None
         with self._lock:
-            note = NodeReport(tuple(self._states.values()), self._is_final, self.broken_links)
+            report = NodeReport(tuple(self._states.values()), self._is_final, self.broken_links)
         values = self._exchange_values(
-            f"round/{self.round.number}", evidence.encode(note) if note.ranks else b""
+            f"round/{self.round.number}", evidence.encode(report) if report.ranks else b""
         )
         return None if values is None else evidence.decode(values)

@@ -80,17 +80,21 @@ def quiet_limit_s(step_s: float) -> float:
 
 
 class DeadlockMachine:
-    """Follows one round."""
+    """Follows the nodes' samples from one start of the workers to the next."""
 
     def __init__(self, nodes: int, world_size: int) -> None:
         self._nodes = nodes
         self._world_size = world_size
         self._serials: dict[int, int] = {}
         self._evidence: object = None
-        self._held_since = self._observed_at = -inf
+        self._held_since = -inf
+        self._observed_at = -inf
 
     def observe(self, nodes: Mapping[int, NodeSample], step_s: float, now: float) -> Deadlock | None:
-        """``nodes`` has the latest sample of each node whose workers stand still, by group rank."""
+        """Return a deadlock once the same evidence for it has lasted long enough.
+
+        ``nodes`` has the latest sample of each node whose workers stand still, by group rank.
+        """
         samples = {rank.state.rank: rank for node in nodes.values() for rank in node.ranks}
         links = _links(nodes)
         is_complete = len(nodes) == self._nodes and len(samples) == self._world_size

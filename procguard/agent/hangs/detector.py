@@ -8,6 +8,11 @@ A *round* lasts from one (re)start of the workers to the next. The timeout only 
 set a second timeout, which needs no arming. It applies if the job's other replicas have continued training
 without this node's workers. Where neither applies, workers that save snapshots are restarted once they have
 stood still for too long (see ``limit``).
+
+Workers are *idle* while they make no progress, and *stand still* while their stacks do not move either. A
+replica is *left behind* if the others train without it. An alert has up to three stages: the request for
+stacks shortly before the timeout, the timeout's warning or restart, and after a warning the restart for
+standing still.
 """
 
 from __future__ import annotations
@@ -101,8 +106,10 @@ class HangDetector:
         self._began_at = now
         self._expects_reports = expects_reports
         self._is_starting = True
-        self._count = 0
-        self._moved_at = self._others_moved_at = self._active_at = now
+        self._steps_in_round = 0
+        self._moved_at = now
+        self._others_moved_at = now
+        self._active_at = now
         self._positions: object = None
         self._activity: Activity | None = None
         self._child_seen_at = -inf
@@ -148,7 +155,7 @@ class HangDetector:
         Always 0 before a round's first step or collective.
         """
         idle_s = self._idle_s(self._now)
-        return idle_s if self._count and idle_s > self._timeout_s() else 0.0
+        return idle_s if self._steps_in_round and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
         now = self._now
@@ -161,7 +168,8 @@ class HangDetector:
             self._stop_tracking_collectives(pid, "the process group has been destroyed")
         elif report.state is None:
             self._in_groups.add(pid)
-            self._moved_at = self._active_at = now
+            self._moved_at = now
+            self._active_at = now
             if not self._reporters:
                 self._was_timed_by_collectives = not self._expects_reports
                 self._record_progress(now, is_step=True, should_arm=self._was_timed_by_collectives)
@@ -197,7 +205,8 @@ class HangDetector:
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
         if report.step is not None or self._watchdog.is_waiting:
-            self._is_left_behind = self._has_warned = False
+            self._is_left_behind = False
+            self._has_warned = False
 
     def timer_set(self, pid: int) -> None:
         """Record that a worker has set a torchelastic watchdog timer, which counts as progress."""
@@ -274,7 +283,8 @@ class HangDetector:
             return True
         if 0 < self._still_limit_s() / 4 < idle_s:
             return not self.restart_obstacle
-        self._positions = self._activity = None
+        self._positions = None
+        self._activity = None
         return False
 
     def on_positions(self, positions: object) -> None:
@@ -316,7 +326,7 @@ class HangDetector:
         if alert and alert.restart_in_s is not None and restart_in_s == 0:
             self._alert = ProgressAlert(self.describe(idle_s))
             return self._alert
-        expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
+        expects_progress = self._watchdog.is_armed or self._expects_reports or self._steps_in_round > 0
         if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
             self._has_warned = True
             self._alert = None
@@ -329,7 +339,8 @@ class HangDetector:
             self._alert = ProgressAlert("", is_early=True, expects_progress=expects_progress)
             return self._alert
         is_restarting = self._is_starting and self._watchdog.is_armed
-        if not alert.is_early or idle_s < timeout_s + is_restarting * GAP_FACTOR * self._startup_s:
+        startup_allowance_s = GAP_FACTOR * self._startup_s if is_restarting else 0.0
+        if not alert.is_early or idle_s < timeout_s + startup_allowance_s:
             return None
         why = self.describe(idle_s)
         for pid in [pid for pid in self._in_groups if not reports_collectives(pid)]:
@@ -362,13 +373,15 @@ class HangDetector:
         return count
 
     def _record_progress(self, now: float, *, is_step: bool, should_arm: bool) -> None:
-        if self._count:
-            is_warmup = self._count < WARMUP_STEPS
+        if self._steps_in_round:
+            is_warmup = self._steps_in_round < WARMUP_STEPS
             self._pace.observe(self._watchdog.idle_s(now), is_step, is_warmup=is_warmup)
         if should_arm and self._is_starting:
-            self._is_starting, self._startup_s = False, max(self._startup_s, now - self._began_at)
+            self._is_starting = False
+            self._startup_s = max(self._startup_s, now - self._began_at)
         self._watchdog.step(Signal.ARM if should_arm else Signal.PROGRESS, now)
-        self._count = self._count + is_step
+        if is_step:
+            self._steps_in_round += 1
         self._alert = None
         if should_arm and self._current_step() > self._timed_out_step:
             self._retry_timeout_s = 0.0
@@ -383,7 +396,7 @@ class HangDetector:
         self._watchdog.step(Signal.DISARM, 0.0)
 
     def _current_step(self) -> int:
-        return max(self.steps.last.values(), default=self._count)
+        return max(self.steps.last.values(), default=self._steps_in_round)
 
     def _idle_s(self, now: float) -> float:
         return min(self._watchdog.idle_s(now), self._other_nodes.idle_s(now))
@@ -393,7 +406,10 @@ class HangDetector:
         return self._fixed_timeout_s or self._pace.timeout_s(floor_s)
 
     def _still_limit_s(self) -> float:
-        """Return 0 if the workers are not training, or if another timeout restarts them."""
+        """Return how long the workers may stand still before they are restarted.
+
+        Return 0 if the workers are not training, or if another timeout restarts them.
+        """
         if self._is_left_behind:
             # The timeout for that case does not act if it had expired before the replica was left behind.
             is_announced = self._alert is not None and self._alert.restart_in_s is not None
@@ -403,6 +419,7 @@ class HangDetector:
         return self._limit.limit_s if applies else 0.0
 
     def _no_restart_reason(self) -> str:
+        """Return why an expired progress timeout only warns, or an empty string if it restarts."""
         if not self.is_enforced:
             return "--progress-timeout is not set"
         if not self._watchdog.is_armed:
@@ -420,8 +437,8 @@ class HangDetector:
             text = f"no step for {idle_s:.0f} s after step {max(self.steps.last.values())}{usual}"
         elif self._expects_reports:
             text = f"no progress for {idle_s:.0f} s"
-        elif self._count:
+        elif self._steps_in_round:
             text = f"no collective progress for {idle_s:.0f} s"
         else:
             text = f"no step or collective for {idle_s:.0f} s after the workers started"
-        return "this replica was left behind; " * self._is_left_behind + text
+        return f"this replica was left behind; {text}" if self._is_left_behind else text

@@ -100,12 +100,12 @@ class Investigator:
         with self._hangs as detector:
             had_alert = detector.has_active_alert
             is_on = self._hook.diagnosis_enabled or detector.is_enforced
-            late = detector.check(self._hook.is_running_in) if is_on else None
-            wants_sample = not (late or is_sampling) and detector.wants_positions()
+            alert = detector.check(self._hook.is_running_in) if is_on else None
+            wants_sample = not (alert or is_sampling) and detector.wants_positions()
         if not had_alert and collector.discard_captured():
             self._thread.call(collector.publish_states)
-        if late:
-            self._stall_diagnosis = self._thread.submit(partial(self._diagnose_stall, collector, late, pids))
+        if alert:
+            self._stall_diagnosis = self._thread.submit(partial(self._diagnose_stall, collector, alert, pids))
             self._stall_diagnosis.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
         elif wants_sample:
             self._sampling = self._thread.submit(partial(self._sample, pids))
@@ -136,7 +136,7 @@ class Investigator:
 
     @property
     def secondary_ranks(self) -> set[int]:
-        """Valid after ``record_exits``. See ``Collector``."""
+        """This node's ranks that have only lost their connection to a peer. Valid after ``record_exits``."""
         return self._collector.secondary_ranks if self._collector else set()
 
     def lacks_culprit(self) -> bool:
@@ -172,38 +172,38 @@ class Investigator:
         with self._hangs as detector:
             detector.on_positions(found)
 
-    def _diagnose_stall(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
-        states = collector.capture(pids, dump_busy_stacks=not (late.is_early or late.no_restart_reason))
+    def _diagnose_stall(self, collector: Collector, alert: ProgressAlert, pids: Mapping[int, int]) -> None:
+        states = collector.capture(pids, dump_busy_stacks=not (alert.is_early or alert.no_restart_reason))
         collector.publish_states()
-        if late.is_early and late.expects_progress and self._hangs.is_enforced:
+        if alert.is_early and alert.expects_progress and self._hangs.is_enforced:
             for local_rank, pid in pids.items():
                 threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
                 stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
                 self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
-        if late.is_early or not pids:
+        if alert.is_early or not pids:
             return
         diagnosis = collector.diagnose(
             should_stop_waiting=lambda: self._is_closed or collector is not self._collector
         )
-        if not late.no_restart_reason:
-            self._post(Stall(collector.round, f"hung: {late.why}", diagnosis))
+        if not alert.no_restart_reason:
+            self._post(Stall(collector.round, f"hung: {alert.why}", diagnosis))
             return
         is_waiting = any(state.is_waiting for state in states.values())
-        if late.expects_progress or self._hangs.is_enforced or is_waiting:
+        if alert.expects_progress or self._hangs.is_enforced or is_waiting:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
-            plan = f"Not restarting, because {late.no_restart_reason}"
-            if late.activity is not None:
+            plan = f"Not restarting, because {alert.no_restart_reason}"
+            if alert.activity is not None:
                 plan = (
-                    f"Not restarting while {late.activity.value}; --progress-timeout restarts busy workers "
+                    f"Not restarting while {alert.activity.value}; --progress-timeout restarts busy workers "
                     "too. Wrap long operations in pause_progress()"
                 )
-            elif late.restart_in_s is not None:
+            elif alert.restart_in_s is not None:
                 plan = (
-                    f"Restarting from the last snapshot in {late.restart_in_s:.0f} s, unless the workers' "
+                    f"Restarting from the last snapshot in {alert.restart_in_s:.0f} s, unless the workers' "
                     "stacks move; --progress-timeout or PROCGUARD_TIMEOUT_SEC shortens the wait. "
                     "Wrap long operations in pause_progress()"
                 )
-            text = f"Possible hang ({late.why}){cause}. {plan}."
+            text = f"Possible hang ({alert.why}){cause}. {plan}."
             _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
             self._record_unless_crash(diagnosis)
 

@@ -36,17 +36,20 @@ class HangLimit:
         """The longest time that the workers have stood still since the last step."""
         self._expiring_s = 0.0
         """The limit, if it has nearly expired since the last step."""
-        self._survived_s = self._retry_limit_s = 0.0
-        self._step = self._stopped_step = -1
+        self._survived_s = 0.0
+        self._retry_limit_s = 0.0
+        self._step = -1
+        self._stopped_step = -1
         self._passed_at = inf
         self.startup_limit_s = 0.0
         """0 in the first round, and once this round's workers have reported a timeout or a step."""
-        self._last_timeout_s = self._startup_s = 0.0
+        self._last_timeout_s = 0.0
+        self._startup_s = 0.0
         self._is_starting = True
 
     @property
     def limit_s(self) -> float:
-        """0 if no worker has asked to be restarted."""
+        """How long the workers may stand still, or 0 if no worker has asked to be restarted."""
         if not (timeout_s := max(self._timeouts_s.values(), default=self.startup_limit_s)):
             return 0.0
         return max(LIMIT_S_MIN, timeout_s, self._retry_limit_s, GAP_FACTOR * self._survived_s)
@@ -64,7 +67,8 @@ class HangLimit:
 
     def set_timeout(self, pid: int, timeout_s: float) -> None:
         if timeout_s > 0:
-            self._timeouts_s[pid] = self._last_timeout_s = timeout_s
+            self._timeouts_s[pid] = timeout_s
+            self._last_timeout_s = timeout_s
             self._is_starting = False
             self.startup_limit_s = 0.0
         else:
@@ -88,15 +92,14 @@ class HangLimit:
             self._retry_limit_s = 0.0
 
     def begin_round(self, *, is_one_world: bool = False) -> None:
+        """Prepare for restarted workers. If the limit had nearly expired, their retry gets twice as long."""
         self._is_starting = is_one_world
         self.startup_limit_s = 0.0
         if self._last_timeout_s:
             self.adopt_startup_limit(max(LIMIT_S_MIN, self._last_timeout_s) + self._startup_s)
         if self._expiring_s:
-            self._retry_limit_s, self._stopped_step = (
-                2 * self._expiring_s,
-                max(self._step, self._stopped_step),
-            )
+            self._retry_limit_s = 2 * self._expiring_s
+            self._stopped_step = max(self._step, self._stopped_step)
         self._timeouts_s = {}
         self._longest_s = 0.0
         self._expiring_s = 0.0

@@ -119,7 +119,8 @@ class Liveness:
         self._timers = Timers()
         self._next_timer_in_s = inf
         self._partial_line = b""
-        self._responsive_at = self._poll_at = time.monotonic()
+        self._responsive_at = time.monotonic()
+        self._poll_at = self._responsive_at
         self._suspensions = SuspensionDetector(self._responsive_at, 2.0)
         self._loop: EventLoop | None = None
         self.worker_environment: dict[str, str] = {}
@@ -183,9 +184,8 @@ class Liveness:
         )
         stack.callback(self._pipe.unlink, missing_ok=True)
         stack.callback(os.close, fd)
-        loop = self._loop = stack.enter_context(
-            closing(EventLoop("procguard-progress", self._after_iteration))
-        )
+        loop = stack.enter_context(closing(EventLoop("procguard-progress", self._after_iteration)))
+        self._loop = loop
         loop.add_reader(fd, lambda: self._read_pipe(fd))
         loop.add_reader(self._socket.fileno(), self._read_socket)
         self.worker_environment = {VARIABLE: str(self._socket.path), PIPE_VARIABLE: str(self._pipe)}

@@ -14,7 +14,10 @@ from procguard.wire.rendezvous_messages import FailureOrigin
 
 
 def find_origin(round_: Round, states: Sequence[RankState], *, is_stalled: bool) -> FailureOrigin | None:
-    """Return None unless every rank has reported, and all that are at fault are on one node."""
+    """Return the node and the rank at fault.
+
+    Return None unless every rank has reported, and all that are at fault are on one node.
+    """
     nodes = [node.name for node in round_.nodes for _ in range(node.local_world_size)]
     by_rank = {state.rank: state for state in states}
     if by_rank.keys() != set(range(len(nodes))):
@@ -30,5 +33,8 @@ def find_origin(round_: Round, states: Sequence[RankState], *, is_stalled: bool)
 
 
 def _symptom(state: RankState) -> tuple[str, bool, bool]:
-    """An exception counts by its type, because messages contain ranks and sizes."""
+    """Return a value that is equal for ranks that have failed in the same way.
+
+    An exception counts by its type, because messages contain ranks and sizes.
+    """
     return state.error.partition(":")[0] or state.exit, state.lost_peer, state.aborted_in_background

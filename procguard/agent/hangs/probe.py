@@ -77,7 +77,8 @@ def live_state(
             state = _load_saved_state(path, empty_state)
         if state and state.error:
             return state
-        found += [state] if state else []
+        if state:
+            found.append(state)
     return max(
         found, key=lambda state: (state.groups is not None, bool(state.condition)), default=empty_state
     )
@@ -287,7 +288,10 @@ def _position(pid: int, path: Path, counts_wakeups: bool) -> object:
 
 
 def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
-    """A child that the worker does not wait for, such as a logger's service, is no evidence."""
+    """Return whether the worker waits for a child process that may still be working.
+
+    A child that the worker does not wait for, such as a logger's service, is no evidence.
+    """
     files = [frame.file for stack in stacks for frame in library_frames(stack)]
     if any("/torch/utils/data/" in file for file in files):  # its workers show progress with batches
         return False

@@ -54,6 +54,11 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
+    """Try the explanations from the strongest evidence to the weakest, and return the first that fits.
+
+    The order is: a rank's own error, mismatched collectives, ranks that are absent from an operation, an
+    abort, ranks that are still busy, caught exceptions, and a deadlock.
+    """
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _blame_first_failure(certain)
@@ -61,12 +66,10 @@ def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
     blockages = find_blockages(states)
     found = _diagnose_mismatch(states) or _blame_absent_ranks(states, blockages, is_stalled)
-    if (
-        found is None
-        and failed
-        and not (found := _blame_exception_handlers(states) or _diagnose_gloo_abort(failed))
-    ):
-        return _blame_first_failure(failed)
+    if found is None and failed:
+        found = _blame_exception_handlers(states) or _diagnose_gloo_abort(failed)
+        if found is None:
+            return _blame_first_failure(failed)
     if found is None and (is_stalled or any(state.lost_peer for state in states.values())):
         found = (
             (_blame_stragglers(states, blockages, is_stalled) if len(states) == world_size else None)
@@ -112,17 +115,24 @@ def _infer_communication_errors(states: States, world_size: int) -> States:
             if call.number == lowest[name] + 1
         )
 
-    stopped = {rank for rank, s in states.items() if s.error or s.exit or s.has_departed}
+    stopped = {rank for rank, state in states.items() if state.error or state.exit or state.has_departed}
     victims = {
-        r for r, s in states.items() if (s.error or s.is_exiting) and not s.lost_peer and was_blocked(s)
+        rank
+        for rank, state in states.items()
+        if (state.error or state.is_exiting) and not state.lost_peer and was_blocked(state)
     }
     is_peer_lost = len(states) < world_size or any(not states[rank].lost_peer for rank in stopped - victims)
     error = f"DistBackendError: {'lost a peer' if is_peer_lost else 'timed out'}"
-    return {r: msgspec.structs.replace(s, error=error) if r in victims else s for r, s in states.items()}
+    return {
+        rank: msgspec.structs.replace(state, error=error) if rank in victims else state
+        for rank, state in states.items()
+    }
 
 
 def _blame_first_failure(failed: Sequence[RankState]) -> Diagnosis:
-    first = min(failed, key=lambda s: s.cause.at if s.cause and not s.error else s.failed_at)
+    first = min(
+        failed, key=lambda state: state.cause.at if state.cause and not state.error else state.failed_at
+    )
     details = first.traceback.rstrip()
     if first.error:
         what = describe_error(first.error, first.stack)
@@ -149,6 +159,10 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
 
 
 def _diagnose_mismatch(states: States) -> Diagnosis | None:
+    """Find the first collective in which the ranks of a blocked group made different calls.
+
+    The ranks are grouped by the *variant* that they called. All but the most credible variant are blamed.
+    """
     calls: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
@@ -170,24 +184,30 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
         # the recorded calls differ only in size, count the aborted ranks as having made the smallest call.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
         smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
-        is_size = len({call.name for call in by_rank.values()}) == 1
+        is_same_operation = len({call.name for call in by_rank.values()}) == 1
         weights = {
-            text: _credibility(states, ranks + unrecorded * (is_size and text == smallest), by_rank[ranks[0]])
+            text: _credibility(
+                states,
+                ranks + unrecorded if is_same_operation and text == smallest else ranks,
+                by_rank[ranks[0]],
+            )
             for text, ranks in variants.items()
         }
         *others, usual = sorted(variants, key=weights.__getitem__)
-        placed = {t: t + at_location(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
+        placed = {
+            variant: variant + at_location(by_rank[ranks[0]].stack or states[ranks[0]].stack)
+            for variant, ranks in variants.items()
+        }
         called = {
-            t: f"{ranks_and_host([states[r] for r in ranks])} called {placed[t]}"
-            for t, ranks in variants.items()
+            variant: f"{ranks_and_host([states[rank] for rank in ranks])} called {placed[variant]}"
+            for variant, ranks in variants.items()
         }
         if others and weights[others[-1]] == weights[usual]:
             return Diagnosis(f"mismatched collectives: {join_truncated(list(placed.values()), ' and ')}")
         if others:
             culprits = sorted(rank for text in others for rank in variants[text])
-            summary = (
-                f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
-            )
+            wrong_calls = join_truncated([called[variant] for variant in others])
+            summary = f"mismatched collectives: {wrong_calls}, but {called[usual]}"
             return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
         # With Gloo, a rank that sends an oversized tensor crashes its peers before they can record the call.
         # If only one rank recorded this call, and the call is unlike that rank's earlier ones, blame that
@@ -200,7 +220,8 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
         # already be in its next collective.
         functions = (frame.function for rank in unrecorded for frame in library_frames(states[rank].stack))
         may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
-        if is_suspect and not more and unrecorded and group.last - number <= may_complete:
+        later_calls_max = 1 if may_complete else 0
+        if is_suspect and not more and unrecorded and group.last - number <= later_calls_max:
             consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
             return Diagnosis(f"mismatched collectives: {called[usual]}, {consequence}", (rank,))
     return None
@@ -248,10 +269,18 @@ def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled:
         faults = {state.rank: "is still running after the others have finished" for state in last}
         return _blame(states, faults) if 0 < len(last) < len(states) else None
     explained = {rank for blockage in blockages for rank in blockage.present}
-    waiting = [r for r, s in states.items() if s.is_waiting and not s.has_pending_call and r not in explained]
+    waiting = [
+        rank
+        for rank, state in states.items()
+        if state.is_waiting and not state.has_pending_call and rank not in explained
+    ]
     busy = [state for state in running if state.stack or state.condition] if is_stalled else []
     busy = [state for state in busy if not state.has_departed] or busy
-    suspects = [s for s in busy if not _is_unresponsive(s)] or busy or [s for s in idle if s.has_departed]
+    suspects = (
+        [state for state in busy if not _is_unresponsive(state)]
+        or busy
+        or [state for state in idle if state.has_departed]
+    )
     suspects = [state for state in suspects if state.cause] or suspects
     is_clear = len(suspects) == 1 or (bool(busy) and len({location(state.stack) for state in suspects}) == 1)
     if not (waiting and is_clear):
@@ -261,8 +290,12 @@ def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled:
 
 def _blame_exception_handlers(states: States) -> Diagnosis | None:
     """Blame the ranks that raised an exception and then blocked or exited while handling it."""
-    suspects = [rank for rank, s in states.items() if s.cause and (s.is_waiting or s.has_departed)]
-    has_victim = any(not s.cause and (s.is_waiting or s.aborted_in_background) for s in states.values())
+    suspects = [
+        rank for rank, state in states.items() if state.cause and (state.is_waiting or state.has_departed)
+    ]
+    has_victim = any(
+        not state.cause and (state.is_waiting or state.aborted_in_background) for state in states.values()
+    )
     return _blame_exceptions(states, suspects) if suspects and has_victim else None
 
 
@@ -336,37 +369,33 @@ def _blame_exceptions(states: States, culprits: Collection[int]) -> Diagnosis | 
 def _is_caught_by_healthy_rank(states: States, caught: CaughtException, culprits: Collection[int]) -> bool:
     """An exception that a healthy rank also caught is probably harmless."""
     return any(
-        s.caught and s.caught.stack == caught.stack for rank, s in states.items() if rank not in culprits
+        state.caught and state.caught.stack == caught.stack
+        for rank, state in states.items()
+        if rank not in culprits
     )
 
 
 def _describe_exceptions(states: States, culprits: Collection[int]) -> dict[int, str]:
     blamed = set(culprits)
-    causes = {
-        rank: c
-        for rank in culprits
-        if (c := states[rank].cause) and not _is_caught_by_healthy_rank(states, c, blamed)
-    }
-    return {
-        rank: describe_error(cause.error, cause.stack)
-        + (f" (in thread {cause.thread})" if cause.thread else "")
-        for rank, cause in causes.items()
-    }
+    texts = {}
+    for rank in culprits:
+        cause = states[rank].cause
+        if cause and not _is_caught_by_healthy_rank(states, cause, blamed):
+            thread = f" (in thread {cause.thread})" if cause.thread else ""
+            texts[rank] = describe_error(cause.error, cause.stack) + thread
+    return texts
 
 
 def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
+    """Return a diagnosis from each culprit's fault. Ranks with the same fault and activity share a clause."""
     findings: dict[tuple[str, str], list[RankState]] = {}
     for rank, fault in sorted({**faults, **_describe_exceptions(states, faults)}.items()):
         findings.setdefault((fault, activity(states[rank])), []).append(states[rank])
-    texts = [
-        "; ".join(
-            filter(
-                None,
-                [f"{ranks_and_host(group)} {fault}", now if len(group) == 1 else activity(group[0], "each")],
-            )
-        )
-        for (fault, now), group in findings.items()
-    ]
+    texts = []
+    for (fault, own_activity), group in findings.items():
+        text = f"{ranks_and_host(group)} {fault}"
+        doing = own_activity if len(group) == 1 else activity(group[0], "each")
+        texts.append(f"{text}; {doing}" if doing else text)
     # If the first culprit finished early, mention any exception that it caught, which may have made it skip a
     # batch.
     first = states[min(faults)]

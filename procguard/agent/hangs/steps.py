@@ -29,7 +29,8 @@ class Steps:
         self._has_advanced = False
         self._pids_with_timers: set[int] = set()
         self._reporting_ranks: set[int] = set()
-        self._stalled_count = self._restart_count = 0
+        self._stalled_count = 0
+        self._restart_count = 0
 
     def report(self, pid: int, step: int) -> bool:
         """Record a step. Return whether it is higher than the last step of every worker on this node."""

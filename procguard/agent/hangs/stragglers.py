@@ -57,17 +57,17 @@ class Windows:
 
 
 @dataclass(slots=True)
-class _Account:
+class _Cost:
     lost_s: float = 0.0
     slow_s: float = 0.0
     until: float = -inf
 
 
 class StragglerMachine:
-    """Follows all rounds of a launch."""
+    """Names the stragglers, and adds up their cost over all restarts of a launch."""
 
     def __init__(self) -> None:
-        self._accounts: dict[str, _Account] = {}
+        self._accounts: dict[str, _Cost] = {}
         self.lost_s = 0.0
         """The cost to the job. Ranks that are slow at the same time cost only as much as the slowest."""
         self._current: set[str] = set()
@@ -99,7 +99,7 @@ class StragglerMachine:
                 lines.append(
                     f"{name} is a straggler: the other ranks wait about {cost:.0%} of each step for it"
                 )
-            account = self._accounts.setdefault(name, _Account())
+            account = self._accounts.setdefault(name, _Cost())
             slow_s = min(now - account.until, median(self._window_times) * self._slow_windows(windows))
             account.lost_s += cost * slow_s
             added_s = max(added_s, cost * slow_s)

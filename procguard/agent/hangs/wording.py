@@ -55,7 +55,7 @@ def activity(state: RankState, subject: str = "it") -> str:
         return f"{subject} is exiting{at_location(state.stack if is_stuck else state.exit_call)}"
     parts = [
         state.condition,
-        "has called destroy_process_group()" * state.has_left,
+        "has called destroy_process_group()" if state.has_left else "",
         state.stack and f"is{at_location(state.stack)}",
     ]
     return f"{subject} {' and '.join(part for part in parts if part)}" if any(parts) else ""

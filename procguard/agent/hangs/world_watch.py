@@ -151,7 +151,10 @@ class _RoundWatch:
 
 
 class WorldWatch:
-    """Use it only from the agent's thread. It calls ``on_stall`` and ``on_straggling`` from its own."""
+    """Watches a job for deadlocks and stragglers, on a thread of its own.
+
+    Use it only from the agent's thread. It calls ``on_stall`` and ``on_straggling`` from its own.
+    """
 
     def __init__(
         self,

@@ -178,7 +178,7 @@ class Standby:
             process.close()
 
     def _run(self) -> None:
-        """Poll the workers until their imports have settled, preload those, and repeat that after a change."""
+        """Poll the workers until their imports have settled, and preload those. Repeat after a change."""
         previous = None
         learned = None
         polls = 0

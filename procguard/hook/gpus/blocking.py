@@ -1,4 +1,9 @@
-"""Finds out whether NCCL blocks the main thread. Nothing here waits for a device, or queues work on it."""
+"""Finds out whether NCCL blocks the main thread. Nothing here waits for a device, or queues work on it.
+
+The hook's thread calls this while a worker stands still, as evidence of a deadlock. The main thread counts as
+blocked if it is at the same instruction in two samples, and is either inside a collective's call or waiting
+for a device on which a pending collective holds up all other work.
+"""
 
 from __future__ import annotations
 

@@ -16,7 +16,8 @@ def _load() -> None:
     try:
         spec = importlib.util.spec_from_file_location(PACKAGE, f"{os.path.dirname(here)}/__init__.py")
         assert spec is not None and spec.loader is not None
-        package = sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
+        package = importlib.util.module_from_spec(spec)
+        sys.modules[PACKAGE] = package
         spec.loader.exec_module(package)
         package.install()
         if importlib.util.find_spec(__name__):

@@ -98,7 +98,7 @@ class DirectoryReader:
         return next((step for step in self.steps() if step >= least and self._is_own(step, least)), None)
 
     def _is_own(self, step: int, least: int) -> bool:
-        """Return whether this run of ``job``, which is at step ``least``, wrote the checkpoint of ``step``."""
+        """Return whether this run of ``job``, now at step ``least``, wrote the checkpoint of ``step``."""
         if self.job is None:
             return True
         with suppress(Damaged, UsageError):

@@ -29,7 +29,7 @@ class CopyOutcome(NamedTuple):
 class MirrorLink:
     """Sends the requests for one checkpoint directory to the socket at ``path``.
 
-    Methods raise ``OSError`` if the keeper is unreachable.
+    Methods raise ``OSError`` if the service is unreachable.
     """
 
     def __init__(self, path: str, directory: Location) -> None:
@@ -46,13 +46,13 @@ class MirrorLink:
         return slots
 
     def listen(self, host: str, ranks: Sequence[int]) -> Peer:
-        """Have the keeper accept connections from other nodes, which will reach it at ``host``."""
+        """Have the service accept connections from other nodes, which will reach it at ``host``."""
         if "error" in (reply := self._call(op="listen", host=host)):
             raise OSError(reply["error"])
         return Peer(host, reply["port"], reply["token"], tuple(ranks))
 
     def pair(self, session: str, ranks: Sequence[int], keep: str, watch: Peer) -> None:
-        """Have the keeper hold the mirrors of ``ranks``, and watch a node. See ``MirrorStore.expect``."""
+        """Have the service hold the mirrors of ``ranks``, and watch a node. See ``MirrorStore.expect``."""
         self._call(op="pair", session=session, ranks=ranks, keep=keep, watch=msgspec.to_builtins(watch))
 
     def drop(self) -> None:

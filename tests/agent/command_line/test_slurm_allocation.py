@@ -9,8 +9,8 @@ from itertools import count
 
 import pytest
 
-from procguard.agent.command_line import slurm_stand_in
-from procguard.agent.command_line.slurm_stand_in import StandIn
+from procguard.agent.command_line import slurm_allocation
+from procguard.agent.command_line.slurm_allocation import Allocation
 from procguard.lighthouse.lease import append_lease
 from procguard.wire.lease_record import LeaseRecord
 
@@ -33,7 +33,7 @@ class Task:
         if self.has_successor:
             self.write_lease()
 
-    def stand_in(self, **variables):
+    def allocation(self, **variables):
         def run_command(command):
             if command[0] == "squeue":
                 return self.state
@@ -45,7 +45,7 @@ class Task:
         environment = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_NODEID": "1"}
         environment["SLURM_SRUN_COMM_HOST"], port = self.srun.getsockname()
         environment["SLURM_SRUN_COMM_PORT"] = str(port)
-        return StandIn(str(self.directory), environment | variables, run_command)
+        return Allocation(str(self.directory), environment | variables, run_command)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def task(tmp_path, monkeypatch):
     with socket.socket() as srun:
         srun.bind(("127.0.0.1", 0))
         task = Task(tmp_path, srun)
-        monkeypatch.setattr(slurm_stand_in, "time", task)
+        monkeypatch.setattr(slurm_allocation, "time", task)
         yield task
 
 
@@ -62,13 +62,13 @@ def task(tmp_path, monkeypatch):
     [(0, 0, CANCEL), (93, 0, CANCEL), (143, 50, REQUEUE), (200, 9, REQUEUE), (200, 10, CANCEL)],
 )
 def test_the_last_task_ends_the_job_as_the_example_script_would(task, code, restarts, command):
-    task.stand_in(SLURM_RESTART_COUNT=str(restarts)).finish(code)
+    task.allocation(SLURM_RESTART_COUNT=str(restarts)).finish(code)
     assert task.commands == [command]
 
 
 def test_a_job_that_cannot_be_requeued_is_released(task):
     task.may_requeue = False
-    task.stand_in().finish(143)
+    task.allocation().finish(143)
     assert task.commands == [REQUEUE, CANCEL]
 
 
@@ -79,18 +79,18 @@ def test_a_task_leaves_the_job_alone_unless_it_is_the_last_of_a_running_job_with
     if case == "srun is alive":
         task.srun.listen()
     elif case == "first node exited":
-        task.stand_in(SLURM_NODEID="0").finish(143)
+        task.allocation(SLURM_NODEID="0").finish(143)
     elif case == "not the host":
         task.write_lease()
     task.has_successor = case == "taken over"
     task.state = {"canceled": "1 COMPLETING", "interactive": "0 RUNNING"}.get(case, task.state)
-    task.stand_in().finish(143)
+    task.allocation().finish(143)
     assert task.commands == []
 
 
 def test_the_first_nodes_note_from_before_a_requeue_does_not_count(task):
-    task.stand_in(SLURM_NODEID="0").finish(143)
-    task.stand_in(SLURM_RESTART_COUNT="1").finish(143)
+    task.allocation(SLURM_NODEID="0").finish(143)
+    task.allocation(SLURM_RESTART_COUNT="1").finish(143)
     assert task.commands == [REQUEUE]
 
 
@@ -98,13 +98,13 @@ def test_a_job_continues_only_if_a_node_hosts_the_lighthouse_and_the_output_bypa
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb"), open(task.directory / "log", "wb") as log:
         for name in ("STDOUT_FD", "STDERR_FD"):
-            monkeypatch.setattr(slurm_stand_in, name, log.fileno())
-        assert "lighthouse" in task.stand_in().why_job_cannot_continue()
+            monkeypatch.setattr(slurm_allocation, name, log.fileno())
+        assert "lighthouse" in task.allocation().why_job_cannot_continue()
         task.has_successor = True
-        assert task.stand_in().why_job_cannot_continue() == ""
-        monkeypatch.setattr(slurm_stand_in, "STDERR_FD", writer)
-        assert "--output" in task.stand_in().why_job_cannot_continue()
+        assert task.allocation().why_job_cannot_continue() == ""
+        monkeypatch.setattr(slurm_allocation, "STDERR_FD", writer)
+        assert "--output" in task.allocation().why_job_cannot_continue()
     assert (
         "--checkpoint-dir"
-        in StandIn(None, {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}).why_job_cannot_continue()
+        in Allocation(None, {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}).why_job_cannot_continue()
     )

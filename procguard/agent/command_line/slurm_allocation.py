@@ -1,8 +1,17 @@
-"""Stands in for a Slurm batch script that was lost with the job's first node.
+"""Ends a Slurm job whose batch script was lost with the job's first node.
 
-Slurm keeps a ``--no-kill`` job running until its script exits. Without the script, the allocation would stay
-idle after training, so the last ``procguard-run`` to exit releases or requeues it. That is the one that
-releases the lease in the checkpoint directory (see ``agent.hosting``).
+Slurm keeps a ``--no-kill`` job running until its batch script exits. The script and its ``srun`` run on the
+first node. If that node is lost, training can continue, but the allocation would stay idle afterward.
+
+Each ``procguard-run --from-slurm`` therefore calls ``Allocation.finish`` as it exits. That requeues or
+cancels the job if all of the following hold:
+
+1. This node has released the *lease*, the file in the checkpoint directory that the lighthouse's host keeps
+   renewing (see ``agent.discovery.hosting``).
+2. The first node has left no recent *exit note*, a file that its task writes when it exits.
+3. ``srun`` is unreachable.
+4. No other launcher takes over the lease, so this one was the last.
+5. Slurm still lists the job as a running batch job.
 """
 
 from __future__ import annotations
@@ -22,6 +31,7 @@ from procguard.agent.discovery.hosting import LAPSED_S, RENEW_S
 from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.exit_codes import SIGNAL_BASE, STOPPED
 from procguard.lighthouse.lease import RECORD_BYTES_MAX, read_lease
+from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.wire.lease_record import LEASE_DIRECTORY
 
@@ -34,10 +44,11 @@ CONNECT_TIMEOUT_S = 5.0
 REQUEUES_MAX = 10
 """The limit on requeues after a failure. Requeues after a graceful stop are not limited."""
 EXIT_NOTE = "first-node-exited"
+_EXIT_NOTE_PATH = f"{LEASE_DIRECTORY}/{EXIT_NOTE}"
 
 
-class StandIn:
-    """One task's part in this. ``directory`` is the value of ``--checkpoint-dir``, or None."""
+class Allocation:
+    """A Slurm job as one of its tasks sees it. ``directory`` is ``--checkpoint-dir``, or None."""
 
     def __init__(
         self,
@@ -66,47 +77,67 @@ class StandIn:
     def finish(self, exit_code: int) -> None:
         """End the allocation if this is the job's last task and the batch script is gone."""
         self._is_exiting = True
-        found: list[bool] = []
-        # The disk may hang, and that must not keep a task from exiting.
-        thread = threading.Thread(target=lambda: found.append(self._exchange_notes()), daemon=True)
-        thread.start()
-        thread.join(STORAGE_TIMEOUT_S)
+        if not self._check_directory_in_time():
+            return
         try:
-            if found != [True] or self._is_srun_reachable() or self._is_lease_renewed():
+            if self._is_srun_reachable() or self._is_lease_renewed():
                 return
             # Never requeue a job that was canceled meanwhile.
-            state = self._run_command(("squeue", "-h", "-j", self._job, "-O", "BatchFlag:9,State:99")).split()
-            if state[1:] == ["RUNNING"] and state[0] != "0" and not self._is_srun_reachable():
+            if self._is_running_batch_job() and not self._is_srun_reachable():
                 self._end_allocation(exit_code)
         except (OSError, subprocess.SubprocessError) as error:
             _log.warning("Cannot end Slurm job %s, whose batch script was lost: %s", self._job, error)
 
-    def _exchange_notes(self) -> bool:
+    def _check_directory_in_time(self) -> bool:
+        """Run ``_check_directory``, but return False if the disk hangs, so that the task can still exit."""
+        may_have_to_end_job = threading.Event()
+
+        def check() -> None:
+            if self._check_directory():
+                may_have_to_end_job.set()
+
+        thread = threading.Thread(target=check, daemon=True)
+        thread.start()
+        thread.join(STORAGE_TIMEOUT_S)
+        return may_have_to_end_job.is_set()
+
+    def _check_directory(self) -> bool:
         """Return whether this task was the lighthouse's last host, and the first node may have been lost.
 
-        The first node's task leaves a note when it exits. That spares a healthy job the connection to srun,
+        The first node's task leaves its exit note instead. That spares a healthy job the connection to srun,
         which srun logs as an error. Slurm is no substitute, because it takes minutes to notice a lost node.
         """
         if self._directory is None:
             return False
         storage = storage_at(self._directory)
-        note = f"{LEASE_DIRECTORY}/{EXIT_NOTE}"
         with suppress(OSError):
             if self._environment.get("SLURM_NODEID") == "0":
                 if storage.names(LEASE_DIRECTORY):
-                    storage.put(note, self._step.encode())
+                    storage.put(_EXIT_NOTE_PATH, self._step.encode())
                 return False
-            record = read_lease(self._directory)
-            if record is not None and record.is_released and record.host == socket.gethostname():
-                with suppress(OSError):
-                    times = {entry.name: entry.modified for entry in storage.entries(LEASE_DIRECTORY)}
-                    is_recent = max(times.values(), default=0.0) - times.get(EXIT_NOTE, 0.0) < TAKEOVER_S
-                    return not (is_recent and storage.read(note, RECORD_BYTES_MAX) == self._step.encode())
-                return True
+            lease = read_lease(self._directory)
+            was_last_host = lease is not None and lease.is_released and lease.host == socket.gethostname()
+            return was_last_host and not self._has_exit_note(storage)
         return False
 
+    def _has_exit_note(self, storage: Storage) -> bool:
+        """Return whether the first node's task of this Slurm step exited around the lease's last write."""
+        with suppress(OSError):
+            times = {entry.name: entry.modified for entry in storage.entries(LEASE_DIRECTORY)}
+            is_recent = max(times.values(), default=0.0) - times.get(EXIT_NOTE, 0.0) < TAKEOVER_S
+            return is_recent and storage.read(_EXIT_NOTE_PATH, RECORD_BYTES_MAX) == self._step.encode()
+        return False
+
+    def _is_running_batch_job(self) -> bool:
+        columns = self._run_command(("squeue", "-h", "-j", self._job, "-O", "BatchFlag:9,State:99")).split()
+        if len(columns) != 2:
+            return False
+        batch_flag, state = columns
+        return batch_flag != "0" and state == "RUNNING"
+
     def _is_srun_reachable(self) -> bool:
-        host, port = (self._environment.get(f"SLURM_SRUN_COMM_{name}", "") for name in ("HOST", "PORT"))
+        host = self._environment.get("SLURM_SRUN_COMM_HOST", "")
+        port = self._environment.get("SLURM_SRUN_COMM_PORT", "")
         if not (host and port.isdecimal()):
             return not slurm.has_lost_first_node(self._job, self._run_command)
         try:
@@ -121,11 +152,13 @@ class StandIn:
         before = read_lease(self._directory)
         for _ in range(round(TAKEOVER_S / RENEW_S)):
             time.sleep(RENEW_S)
-            if (record := read_lease(self._directory)) != before and record and not record.is_released:
+            lease = read_lease(self._directory)
+            if lease != before and lease and not lease.is_released:
                 return True
         return False
 
     def _end_allocation(self, exit_code: int) -> None:
+        """Requeue a job that was stopped or may succeed on another try, and cancel any other."""
         restarts = int(self._environment.get("SLURM_RESTART_COUNT") or 0)
         if exit_code == STOPPED or (exit_code >= SIGNAL_BASE and restarts < REQUEUES_MAX):
             _log.warning("Requeuing the job after exit code %d, because its batch script was lost", exit_code)
