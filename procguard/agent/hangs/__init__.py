@@ -1,7 +1,7 @@
 """Detects hung workers, and finds the rank that caused a hang or a failure.
 
 - ``detector`` decides whether the workers hang. ``liveness`` feeds it the workers' reports, and enforces the
-  deadlines that a script sets for itself (``timers``).
+  deadlines that a script sets for itself (``timers``). ``positions`` shows whether idle workers still move.
 - ``investigator`` decides when to collect evidence. ``probe`` obtains one rank's ``evidence``, and
   ``collector`` exchanges it with the other nodes.
 - ``blockages`` finds the ranks that others wait for, ``root_cause`` selects the ranks to blame, and

@@ -17,7 +17,7 @@ from procguard.agent.hangs.deadlocks import Deadlock
 from procguard.agent.hangs.detector import ProgressAlert
 from procguard.agent.hangs.evidence import BrokenLinks
 from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of
-from procguard.agent.hangs.probe import positions
+from procguard.agent.hangs.positions import positions
 from procguard.agent.hangs.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.workers.hook import WorkerHook

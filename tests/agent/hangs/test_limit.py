@@ -16,7 +16,7 @@ from procguard.agent.group.machine import GroupMachine
 from procguard.agent.group.messages import Observed
 from procguard.agent.group.restart_budget import RestartBudget
 from procguard.agent.hangs.limit import Activity
-from procguard.agent.hangs.probe import positions
+from procguard.agent.hangs.positions import positions
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.hook import WorkerHook
 from procguard.wire.progress_messages import Report
