@@ -299,8 +299,9 @@ class Recorder:
             self._wake.set()
             if self._follower is not None:
                 self._follower.join(FINISH_TIMEOUT_S)
+            ended_at = self._launch.now()
             self._launch.outcome = outcome
-            self._launch.ended_at = self._launch.now()
+            self._launch.ended_at = ended_at
             self._writer.finish(awaits_writer=awaits_writer)
             final = self._writer.final
             record = final or self.current()

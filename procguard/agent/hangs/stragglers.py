@@ -67,7 +67,7 @@ class StragglerMachine:
     """Names the stragglers, and adds up their cost over all restarts of a launch."""
 
     def __init__(self) -> None:
-        self._accounts: dict[str, _Cost] = {}
+        self._costs: dict[str, _Cost] = {}
         self.lost_s = 0.0
         """The cost to the job. Ranks that are slow at the same time cost only as much as the slowest."""
         self._current: set[str] = set()
@@ -79,7 +79,7 @@ class StragglerMachine:
     @property
     def summary(self) -> str:
         """A sentence for the last line and the report. Empty if there has been no straggler."""
-        worst_first = sorted(self._accounts.items(), key=lambda item: -item[1].lost_s)
+        worst_first = sorted(self._costs.items(), key=lambda item: -item[1].lost_s)
         texts = [
             f"{name} cost about {format_duration(cost.lost_s)} "
             f"({cost.lost_s / cost.slow_s:.0%} of each step while it was slow)"
@@ -95,16 +95,16 @@ class StragglerMachine:
         lines = []
         added_s = 0.0
         for name, (cost, windows) in found.items():
-            if name not in self._accounts:
+            if name not in self._costs:
                 lines.append(
                     f"{name} is a straggler: the other ranks wait about {cost:.0%} of each step for it"
                 )
-            account = self._accounts.setdefault(name, _Cost())
-            slow_s = min(now - account.until, median(self._window_times) * self._slow_windows(windows))
-            account.lost_s += cost * slow_s
+            total = self._costs.setdefault(name, _Cost())
+            slow_s = min(now - total.until, median(self._window_times) * self._slow_windows(windows))
+            total.lost_s += cost * slow_s
             added_s = max(added_s, cost * slow_s)
-            account.slow_s += slow_s
-            account.until = now
+            total.slow_s += slow_s
+            total.until = now
         self._current = set(found)
         self.lost_s += added_s
         return lines
