@@ -58,7 +58,12 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
         str(path.relative_to(PACKAGE)): set(private_names(path.read_text(), own))
         for path in PACKAGE.rglob("*.py")
     }
-    assert {"gc", "_getframe", "_version", "_pytree", "_schedulers"} <= found.pop("internals/__init__.py")
+    assert "gc" in found.pop("internals/collector.py")
+    assert "_getframe" in found.pop("internals/callers.py")
+    assert {"_version", "_pytree"} <= found.pop("internals/tensors.py")
+    assert "_schedulers" in found.pop("internals/optimizers.py")
+    for name in ("autograd", "data_loading", "dynamo", "fsdp", "modules", "process_groups"):
+        assert found.pop(f"internals/{name}.py")
     assert "_rebuild_buckets" in found.pop("internals/ddp.py")
     assert "_get_iterator" in found.pop("internals/loaders.py")
     assert "_getframe" in found.pop("internals/local_variables.py")
@@ -267,7 +272,7 @@ def test_the_script_is_told_apart_from_procguard_and_its_running_statements_are_
 
 def test_threads_can_inspect_a_script_concurrently():
     def count(_):
-        internals._statements_at.cache_clear()
+        internals.callers._statements_at.cache_clear()
         return len(next(internals.script_statements())[0])
 
     gc.callbacks.append(switch_threads := lambda *_: time.sleep(1e-4))

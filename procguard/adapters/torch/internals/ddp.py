@@ -1,4 +1,8 @@
-"""The private API of ``DistributedDataParallel`` and of its reducer."""
+"""The private API of ``DistributedDataParallel`` and of its reducer.
+
+The reducer averages gradients in buckets. Early in training, it sorts the parameters into those buckets in
+the order in which their gradients arrived. ``state.ddp`` uses this module to restore that order.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from torch import nn
 
 
 def has_reducer(ddp: Any) -> bool:
-    """A compiled DDP model may reduce its gradients in Python instead."""
+    """Return whether DDP uses its C++ reducer. A compiled model may reduce in Python instead."""
     return hasattr(ddp, "reducer") and not getattr(ddp, "_use_python_reducer", False)
 
 

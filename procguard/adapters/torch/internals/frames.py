@@ -1,4 +1,8 @@
-"""What the adapter reads from CPython's frames and iterators."""
+"""What the adapter reads from CPython's frames and iterators.
+
+This shows how a script uses an iterator or a generator of ProcGuard, such as whether it has left a loop with
+``break``. The functions count frames and references, so a new helper or variable can change their results.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,10 @@ def running_frames() -> Iterator[FrameType]:
 
 
 def is_called_by_generator(depth: int) -> bool:
-    """``depth`` is 1 for the direct caller of the function that asks."""
+    """Return whether a caller further up the stack is a generator.
+
+    ``depth`` is 1 for the direct caller of the function that asks.
+    """
     return _is_generator(sys._getframe(depth + 1))
 
 
@@ -83,6 +90,7 @@ def is_raising_in(consumer: CodeType | None) -> bool:
 
 
 def _consumer() -> FrameType | None:
+    """Return the frame that iterates over the generator which has called into this module."""
     frame = sys._getframe(2).f_back
     while frame is not None and _is_generator(frame):  # a wrapper, such as tqdm's
         frame = frame.f_back

@@ -1,6 +1,11 @@
 """The private iterators of ``DataLoader``. Subclassing them keeps a loader and its sampler as they are.
 
 ``state.data.tracker.LoaderTracker`` documents the methods of ``tracker``.
+
+Each subclass reports to the tracker when it begins a *pass* (one iteration over the loader), takes indices
+from the sampler, or yields a batch. In a *replay*, which repeats a saved pass after a restart, it yields a
+*placeholder* for each trained batch instead of loading it. A *stream* is an ``IterableDataset``, and a
+*fetcher* is the object with which PyTorch skipped_workers indices into a batch.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ def is_iterator(value: Any) -> bool:
 
 
 def keeps_iterator(loader: DataLoader[Any]) -> bool:
+    """Return whether the loader holds an iterator besides that of its persistent workers."""
     return any(is_iterator(value) for key, value in vars(loader).items() if key != WORKERS_KEY)
 
 
@@ -69,7 +75,10 @@ def is_seekable(loader: DataLoader[Any]) -> bool:
 
 
 def replace_fetchers(collate: Any, create: Callable[[Any, OpenFetcher], Any]) -> None:
-    """Call in a worker. ``collate`` tells its loader from those that the dataset has itself."""
+    """In a worker, make ``create`` build the fetchers of the loader whose collate function is ``collate``.
+
+    Any loaders that the dataset has itself keep their plain fetchers.
+    """
 
     def create_fetcher(kind: Any, dataset: Any, is_batched: bool, collate_fn: Any, drop_last: bool) -> Any:
         arguments = kind, dataset, is_batched, collate_fn, drop_last
@@ -145,6 +154,8 @@ class _SpentIterator(dataloader._BaseDataLoaderIter):
 
 
 class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
+    """The tracked iterator of a loader without workers, unless it reads a seekable stream."""
+
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
@@ -168,6 +179,8 @@ class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
 
 
 class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
+    """The tracked iterator of a loader that reads a seekable stream without workers."""
+
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
@@ -202,7 +215,10 @@ class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
 
 
 class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
-    """``choose_seed`` gets the seed that was drawn for the workers, and returns the one to use."""
+    """An iterator with workers whose base seed can be overridden.
+
+    ``choose_seed`` gets the seed that was drawn for the workers, and returns the one to use.
+    """
 
     def __init__(self, loader: DataLoader[Any], choose_seed: Callable[[int], int]) -> None:
         self.choose_seed = choose_seed
@@ -218,6 +234,8 @@ class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
 
 
 class _WorkerIterator(SeededIterator):
+    """The tracked iterator of a loader with workers. Each batch arrives with its worker's state."""
+
     is_discarding = False
 
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
@@ -235,8 +253,9 @@ class _WorkerIterator(SeededIterator):
         if not first_iter:
             self._tracker.before_reuse()
         self._tracker.begin_pass(self)
-        for task in () if first_iter else self._task_info.values():
-            self.discard(task[-1])
+        if not first_iter:
+            for task in self._task_info.values():
+                self.discard(task[-1])
         self.is_discarding = not first_iter
         super()._reset(loader, first_iter)
 
@@ -247,21 +266,25 @@ class _WorkerIterator(SeededIterator):
         return number, result
 
     def discard(self, result: Any) -> None:
-        """Persistent workers finish the batches of a pass that was left early, which advances their RNG."""
+        """Report the worker's state after a batch that will never be delivered.
+
+        Persistent workers finish the batches of a pass that was left early, which advances their RNG.
+        """
         if isinstance(result, (tuple, list)):
             self._tracker.batch_discarded(result[1])
 
     def _next_index(self) -> Any:
         self.is_discarding = False
         if self._tracker.must_seek:
-            turns = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
+            skipped_workers = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
         else:
-            turns = self._tracker.skip(super()._next_index)
-        for _ in range(turns % self._num_workers):
+            skipped_workers = self._tracker.skip(super()._next_index)
+        for _ in range(skipped_workers % self._num_workers):
             next(self._worker_queue_idx_cycle)  # each batch goes to the worker that had it before
         return self._tracker.draw(super()._next_index)
 
     def ask_workers(self, requests: dict[int, Any]) -> dict[int, Any]:
+        """Send each worker its request in place of indices, and wait for all replies."""
         for worker, request in requests.items():
             self._index_queues[worker].put((worker, request))
         replies = dict(self._get_data() for _ in requests)

@@ -12,7 +12,7 @@ from procguard.adapters.torch.internals.frames import variables_of
 
 
 class LocalVariables:
-    """Those of one call. This object keeps them alive until it is closed."""
+    """The local variables of one running function. This object keeps them alive until it is closed."""
 
     def __init__(self, frame: FrameType) -> None:
         self._frame = frame

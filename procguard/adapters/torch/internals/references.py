@@ -1,4 +1,7 @@
-"""What suspended generators, compiled functions and objects written in C refer to."""
+"""What suspended generators, compiled functions and objects written in C refer to.
+
+``state.data.stream_variables`` follows these references to find the variables that a dataset depends on.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,10 @@ def variables_of(generator: GeneratorType[Any, Any, Any]) -> tuple[list[Any], di
     held = [
         referent
         for referent in gc.get_referents(generator, frame)
-        if not any(referent is it for it in ignored)
+        if not any(referent is other for other in ignored)
     ]
-    return held + gc.get_referents(
-        *(referent for referent in held if type(referent) is CellType)
-    ), frame.f_globals
+    cells = [referent for referent in held if type(referent) is CellType]
+    return held + gc.get_referents(*cells), frame.f_globals
 
 
 @lru_cache(maxsize=1024)
@@ -44,7 +46,8 @@ def consulted_names(code: CodeType) -> frozenset[str]:
             appends = second.opname in ("LOAD_METHOD", "LOAD_ATTR") and second.argval in ("append", "extend")
             repeats_pair = (third.opname, third.arg) in (("DUP_TOP_TWO", None), ("COPY", 2))
             updates_item = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and repeats_pair
-            uses[first.argval] += not (appends or updates_item)
+            if not (appends or updates_item):
+                uses[first.argval] += 1
         adds = (first.opname, first.argrepr) in (("INPLACE_ADD", ""), ("BINARY_OP", "+="))
         if adds and second.opname in ("STORE_GLOBAL", "STORE_DEREF"):
             uses[second.argval] -= 1
