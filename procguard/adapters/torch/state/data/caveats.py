@@ -1,4 +1,8 @@
-"""The reasons for which a replay may not lead to the same batches. A job reports them before it fails."""
+"""The reasons for which a replay may not lead to the same batches. A job reports them before it fails.
+
+A *replay* returns the loaders to their position after a restart. It repeats the training loop's ``iter`` and
+``next`` calls since the *origin*, usually the start of the epoch. Each text here completes a warning.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ def caveat_of(origin: Origin, layers: Layers) -> str:
         UNORDERED: not all(tracker.is_ordered for tracker in journal.trackers),
         STREAM_LEFT_EARLY: any(tracker.has_lost_workers for tracker in journal.trackers),
         WORKER_LIST: any(tracker.has_unsaved_list for tracker in journal.trackers),
-        CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators()[1]),
+        CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators().hidden),
         TRUNCATED: origin.is_truncated,
         EARLY_ITERATOR: is_untracked and journal.is_one_shot,
         OTHER_THREAD: is_untracked and bool(layers.trackers),

@@ -2,6 +2,8 @@
 
 Equal indices prove little, because an unseeded split puts other samples behind them. Training only computes
 checksums of the first batch of each pass. All additional loading happens in a resume.
+
+A *pass* is one iteration over a loader. ``first_batch`` runs the check with the functions here.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ SELECTED_ROWS = 16
 
 
 def checksums_of(batch: Any) -> list[int]:
-    """Tensors on a device are left out, because reading them would wait for it."""
+    """Return checksums of the first tensors and arrays in a batch, or of its scalars if it has none.
+
+    Tensors on a device are left out, because reading them would wait for it.
+    """
     leaves = list(islice(_leaves(batch), LEAVES_MAX))
     arrays = [leaf for leaf in leaves if type(leaf) not in SCALARS]
     if leaves and not arrays:  # next to tensors, text is often a path, which may differ between nodes
@@ -88,7 +93,7 @@ def index_as_text(index: Any) -> str:
 
 
 def loader_of_one_batch(loader: DataLoader[Any], index: str, **options: Any) -> DataLoader[Any]:
-    """Return a loader that leaves the sampler and the generator of ``loader`` alone."""
+    """Return a loader of the batch at ``index``, without using the sampler or generator of ``loader``."""
     indices = [ast.literal_eval(index)]
     if loader.batch_sampler is None:
         return DataLoader(loader.dataset, None, sampler=indices, generator=torch.Generator(), **options)
@@ -113,7 +118,9 @@ def selection_of(graph: ObjectGraph) -> int:
     """Return a checksum of the first rows in a dataset's own tables, such as the indices of a ``Subset``."""
     checksums = []
     for node in graph.nodes.values():
-        for key, value in members_of(node.get()).items() if node.is_data else ():
+        if not node.is_data:
+            continue
+        for key, value in members_of(node.get()).items():
             is_table = is_array(value) or (type(value) is torch.Tensor and is_dense(value))
             if isinstance(value, (list, tuple)) or (is_table and value.ndim):
                 checksums += checksums_of(value[:SELECTED_ROWS])

@@ -1,4 +1,7 @@
-"""Accelerate's ``DataLoaderDispatcher``, with which the Trainer reads a stream by default.
+"""Resumes Accelerate's ``DataLoaderDispatcher``, with which the Trainer reads an ``IterableDataset``.
+
+After a restart, a *replay* repeats the training loop's fetches. Other loaders answer those with
+*placeholders*, which are dummies for the batches that were already trained.
 
 Rank 0 loads the batches of all ranks and broadcasts them, so it cannot pass on placeholders. It keeps
 nothing of earlier batches except the first, with which it pads the last. A replay therefore fetches the first
@@ -15,6 +18,7 @@ from procguard.adapters.torch.internals.loaders import is_seekable
 
 
 def dispatcher_in(loaders: Sequence[Any]) -> Any:
+    """Return the only loader if it is a dispatcher, and otherwise None."""
     kind = getattr(sys.modules.get("accelerate.data_loader"), "DataLoaderDispatcher", None)
     return loaders[0] if len(loaders) == 1 and type(loaders[0]) is kind else None
 
@@ -24,9 +28,9 @@ def loads_per_batch(loaders: Sequence[Any]) -> int:
     loader = dispatcher_in(loaders)
     if loader is None or loader.skip_batches or not is_seekable(loader):
         return 0
-    return (
-        1 if loader.split_batches or getattr(loader, "submesh_tp", None) else int(loader.state.num_processes)
-    )
+    if loader.split_batches or getattr(loader, "submesh_tp", None):
+        return 1
+    return int(loader.state.num_processes)
 
 
 def agreed(loaders: Sequence[Any], decision: bool) -> bool:

@@ -1,4 +1,9 @@
-"""Remembers how a loader produced the first batch of a pass, and repeats that for ``contents``."""
+"""Checks in a resume that a dataset is unchanged, by loading the first batch of the saved pass again.
+
+A *pass* is one iteration over a loader. During training, ``LoaderTracker`` calls ``requested`` with that
+batch's indices and RNG state, and ``arrived`` with the batch. After a restart, ``compare`` loads the same
+indices from the same state, and compares the checksums.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,9 @@ _log.addFilter(once_per_console)
 
 
 class FirstBatch:
-    """No error leaves this class, because an unusual batch or dataset must not end a healthy job.
+    """Records the first batch of one loader's latest pass.
+
+    No error leaves this class, because an unusual batch or dataset must not end a healthy job.
 
     Attributes:
         generators: those of the script, from which a dataset may draw without owning them.
@@ -61,6 +68,7 @@ class FirstBatch:
     def save(
         self, stored: Callable[[RandomState], RandomState], *, is_in_pass: bool
     ) -> FirstBatchRecord | None:
+        """Return the record, or None if nothing can be compared. ``stored`` shrinks its RNG state."""
         if self._loaded is None or not self._loaded["checksums"]:
             return None
         record = self._loaded.copy()
@@ -72,7 +80,10 @@ class FirstBatch:
         return None
 
     def compare(self, loader: DataLoader[Any], saved: FirstBatchRecord) -> None:
-        """Call when the dataset is as it was when the saved pass got its workers."""
+        """Load the saved batch again, and report to ``findings`` whether it is the same.
+
+        Call when the dataset is as it was when the saved pass got its workers.
+        """
         is_same = None
         if bool(loader.num_workers) != (saved["base_seed"] is not None):
             return
@@ -82,7 +93,8 @@ class FirstBatch:
             has_same_rows = selection and selection == contents.selection_of(self._attributes.graph)
             load = partial(self._load, loader, saved)
             is_same = contents.is_reproduced(saved["checksums"], load, loader.num_workers)
-            is_same = None if has_same_rows and not is_same else is_same
+            if has_same_rows and not is_same:
+                is_same = None
         if is_same is False:
             _log.warning(
                 "The training data has other contents than before the restart. If each process splits or "

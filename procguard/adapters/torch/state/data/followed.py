@@ -1,4 +1,9 @@
-"""One loader of a hand-written loop: its latest pass, and the way back to it through ``DataPosition``."""
+"""One loader of a hand-written loop: its latest pass, and the way back to it through ``DataPosition``.
+
+A *pass* is one iteration over the loader. ``ScriptLoaders`` has a ``FollowedLoader`` for each loader of a
+``Checkpointer``, and decides when it begins a pass and fetches a batch. After a restart, ``return_to``
+*replays* the saved pass: it repeats those fetches, mostly without loading their samples.
+"""
 
 from __future__ import annotations
 
@@ -82,13 +87,13 @@ class Batches:
 
 
 class FollowedLoader:
-    """A ``DataLoader``, a wrapper around some, or any other object with ``__iter__``.
+    """Follows a ``DataLoader``, a wrapper around some, or any other object with ``__iter__``.
 
     Args:
-        generators: those in the script's state, from which a loader may draw without owning them.
+        generators: the script's random number generators, from which a loader may draw without owning them.
 
     Attributes:
-        length: that of the loader when its latest pass began. None if it has no reliable one.
+        length: the loader's length when its latest pass began. None if it has no reliable one.
         trained: the numbers of this epoch's passes that have led a step.
     """
 
@@ -103,7 +108,7 @@ class FollowedLoader:
         self.batch_size = size if type(size) is int else None
         self._generators = generators
         self._first_checksums: list[int] = []
-        """Those of the pass's first batch, unless a ``DataLoader`` is inside, which has its own check."""
+        """The checksums of the pass's first batch. Empty for a ``DataLoader``, which has its own check."""
         self._position = DataPosition(report_progress, follows_others=False, generators=generators)
         self._position.follow([loader])  # so that the changes of the first epoch's hook count as changes
         self._is_custom = not self._position.layers.has_data_loader
@@ -119,6 +124,7 @@ class FollowedLoader:
         return self._position.trackers
 
     def measure(self) -> int | None:
+        """Return the loader's current length, or None if it has no reliable one."""
         with suppress(TypeError, NotImplementedError):
             if not isinstance(getattr(self.loader, "dataset", None), IterableDataset):
                 return len(self.loader)
@@ -145,7 +151,7 @@ class FollowedLoader:
         state = batches.state
         assert batches.source is not None
         if is_ahead or not state.fetched:
-            self._random = {number: state for number, state in self._random.items() if number <= 0}
+            self._random = {number: sources for number, sources in self._random.items() if number <= 0}
             self._random[state.fetched] = rng.read_sources(self._generators)
         try:
             with self._position.fetching():
@@ -195,7 +201,8 @@ class FollowedLoader:
         self.trained = list(saved["trained"])
         self._random = dict(saved["random"])
         state.has_trained = state.number in self.trained
-        position["batches"] += state.is_exhausted
+        if state.is_exhausted:
+            position["batches"] += 1  # the fetch that raised StopIteration
         self._first_checksums = []
         latest = deque[Any](maxlen=state.untrained)
 
@@ -228,14 +235,18 @@ class FollowedLoader:
             layers.wrappers.apply(position["wrappers"])
 
     def _replayed(self, source: Iterator[Any], latest: deque[Any], omitted: int) -> Iterator[Any]:
+        """Fetch one batch per item, from its recorded RNG state, and append it to ``latest``."""
         number = 0
         with suppress(StopIteration):
             while True:
                 self._restore_random(number)
-                latest.append(batch := next(source))
+                batch = next(source)
+                latest.append(batch)
                 if self._is_custom and not number:
                     self._first_checksums = _checksums(batch)
-                number += 1 if number else 1 + omitted
+                if number == 0:
+                    number += omitted
+                number += 1
                 yield None
 
     def _restore_random(self, number: int) -> None:
@@ -244,6 +255,7 @@ class FollowedLoader:
 
 
 def _position_in(saved: FollowedRecord) -> PositionRecord:
+    """Return a copy of the position, with the entries that an earlier release stored next to it."""
     position = saved["position"].copy()
     if "wrappers" in saved:
         position["wrappers_at_start"] = saved["wrappers_at_start"]

@@ -1,4 +1,8 @@
-"""Takes over ``iter(loader)`` for single objects, so that a script can keep using its own loader."""
+"""Takes over ``iter(loader)`` for single objects, so that a script can keep using its own loader.
+
+The loader's class gets an ``__iter__`` that looks up a handler by the object's ID. Other instances, forked
+workers and calls from inside a tracked fetch get the original method. ``ScriptLoaders`` sets the handlers.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ def own_iteration(loader: Any) -> Iterate:
 
 
 def intercept(loader: Any, handler: Iterate) -> None:
-    """Call ``own_iteration`` first. ``handler`` must keep ``loader`` alive until ``release``."""
+    """Make ``iter(loader)`` return ``handler()``.
+
+    Call ``own_iteration`` first. ``handler`` must keep ``loader`` alive until ``release``.
+    """
     _handlers[id(loader)] = handler
 
 
@@ -41,7 +48,10 @@ def release(loader: Any) -> None:
 
 @cache
 def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:
-    """Python looks up ``__iter__`` on the class. A new subclass would break ``type`` checks and pickling."""
+    """Replace the ``__iter__`` of a class, and return the original.
+
+    Python looks up ``__iter__`` on the class. A new subclass would break ``type`` checks and pickling.
+    """
     watch_loaders()
     original: Callable[[Any], Iterator[Any]] = kind.__iter__
 

@@ -3,6 +3,11 @@
 The origin is the start of the latest epoch that inherited no iterator with a hidden position, such as a
 generator. For most loaders, that is the current epoch. A resume repeats the requests since the origin. Each
 pass that they begin takes the next entry of the journal, whichever loader it belongs to.
+
+A *request* is one ``iter`` or ``next`` call of the loop, and a *pass* is one iteration over a ``DataLoader``.
+The *wrappers* between the two may read ahead. So the repetition, or *replay*, really loads the last few
+batches of a pass, and yields dummies (*placeholders*) for the rest. If the counts suggest that a wrapper
+filters or caches batches, the replay loads all of them.
 """
 
 from __future__ import annotations
@@ -23,8 +28,10 @@ class Entry:
     """A pass that a resume really repeats, because it is its loader's latest, or has only just ended."""
 
     index: int
+    """The place of the pass in ``Journal.counts``."""
     tracker: LoaderTracker
     total_before: int
+    """The tracker's ``total`` when the pass was added."""
     last_request: int
     """The number of the latest request that has taken a batch."""
     held: int = 0
@@ -34,13 +41,14 @@ class Entry:
     ended: LoaderRecord | None = None
     """Set when the loader begins another pass."""
     resumed: LoaderRecord | None = None
+    """The saved record, if a replay has begun this pass."""
 
 
 class Journal:
     """Follows the requests and passes, and decides which batches a resume loads again.
 
     Args:
-        is_custom: see ``Layers``.
+        is_custom: whether a wrapper is not a known framework's, and so may do anything with the batches.
         is_one_shot: whether an iterator with a hidden position existed at the origin, so that a replay
             cannot start over.
 
@@ -91,6 +99,7 @@ class Journal:
         self._merges_passes = merges_passes
 
     def pass_begins(self, tracker: LoaderTracker) -> None:
+        """Add the pass that a loader is beginning. In a replay, give its tracker the next saved pass."""
         previous = next((entry for entry in reversed(self.entries) if entry.tracker is tracker), None)
         saved = self._take_pending(is_repeated=previous is not None)
         if isinstance(saved, int):
@@ -119,6 +128,7 @@ class Journal:
         self.counts.append(count)
 
     def _take_pending(self, *, is_repeated: bool) -> LoaderRecord | int | None:
+        """Return the next saved pass: its record, its length if it is spent, or None if none applies."""
         if not self._pending:
             return None
         saved = self._pending[0]
@@ -126,6 +136,7 @@ class Journal:
         return None if is_repeated and is_for_first_pass else self._pending.popleft()
 
     def _end(self, entry: Entry) -> None:
+        """Keep the record of a pass whose loader begins another, since wrappers may hold its last batches."""
         self._count(entry)
         if self.counts[entry.index]:
             entry.ended = self._record(entry, self._ahead(entry) if self.is_regular else None)
@@ -135,6 +146,7 @@ class Journal:
             self.entries = [other for other in self.entries if other.tracker is not entry.tracker]
 
     def take_stock(self) -> None:
+        """Count the batches that one request has taken from each open pass, and has delivered."""
         for entry in self.entries:
             if entry.ended is None:
                 self._count(entry)
@@ -153,6 +165,7 @@ class Journal:
             entry.last_request = self.requests
 
     def _deliver(self, entry: Entry) -> None:
+        """Assume that one held batch has reached the loop. A growing remainder is irregular."""
         if not entry.held:
             return
         entry.held -= 1
@@ -163,6 +176,7 @@ class Journal:
             self.is_regular = False
 
     def _is_needed(self, entry: Entry) -> bool:
+        """Return whether a resume may need real batches of this pass. Otherwise, it becomes spent."""
         if entry.ended is None:
             is_alive = entry.tracker.loader() is not None or entry.tracker.iterator() is not None
             is_recent = self.requests - entry.last_request <= LOOKAHEAD + 1

@@ -1,9 +1,15 @@
-"""The loaders and wrappers that a training loop reads, and the iterators that they keep between epochs."""
+"""The loaders and wrappers that a training loop reads, and the iterators that they keep between epochs.
+
+A *layer* is an object that the loop iterates over, or an iterable in the attributes of another layer. A layer
+that reads a dataset gets a tracker, which records its *passes* (iterations). Any layer but a plain
+``DataLoader`` is a *wrapper*, whose attributes are saved. ``DataPosition`` uses the kept iterators to decide
+whether a resume can start from the current epoch, or has to repeat earlier ones.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
@@ -20,8 +26,19 @@ FRAMEWORKS = ("torch", "torchdata", "accelerate", "lightning", "lightning_fabric
 """Their loaders begin a new pass in each epoch, and deliver each of its batches."""
 
 
+class KeptIterators(NamedTuple):
+    """The iterators that the layers hold, and which may therefore outlive an epoch."""
+
+    slots: list[Slot]
+    """The attributes that hold the iterator of a tracked pass."""
+    hidden: list[Any]
+    """The iterators whose position cannot be read, such as generators."""
+
+
 class Layers:
-    """Create this before the first ``iter``. A restarted script finds the same layers in the same order.
+    """The layers that can be reached from ``sources``, the objects that the loop iterates over.
+
+    Create this before the first ``iter``. A restarted script finds the same layers in the same order.
 
     Attributes:
         is_custom: whether the batches pass through code that may do anything with them.
@@ -53,12 +70,12 @@ class Layers:
             found |= {f"{index} {path}": get for path, get in tracker.samplers.items()}
         return found
 
-    def kept_iterators(self) -> tuple[list[Slot], list[Any]]:
+    def kept_iterators(self) -> KeptIterators:
         """Return where the iterators of tracked passes are kept, and all other kept iterators."""
         slots: list[Slot] = []
         hidden: list[Any] = []
         if not self.is_custom:
-            return slots, hidden
+            return KeptIterators(slots, hidden)
         tracked = {id(tracker.iterator()): index for index, tracker in self.trackers.items()}
         for index, get in enumerate(self._layers):
             for key, member in objects.members_of(get()).items():
@@ -69,7 +86,7 @@ class Layers:
                 else:
                     hidden += filter(_hides_position, [member, *_items_of(member)])
         hidden += filter(_hides_position, (get() for get in self._sources))
-        return slots, hidden
+        return KeptIterators(slots, hidden)
 
     def save_wrappers(self, start: AttributesRecord) -> tuple[AttributesRecord, AttributesRecord]:
         """Return the attributes that have changed, as they were in the capture ``start`` and as they are."""
@@ -89,13 +106,19 @@ class Layers:
 
 
 def _reads_dataset(layer: Any) -> bool:
-    """The subclasses of Accelerate and torchdata have no passes of their own to track."""
+    """Return whether a layer needs a tracker.
+
+    The subclasses of Accelerate and torchdata have no passes of their own to track.
+    """
     kind = type(layer)
     return kind is DataLoader or (issubclass(kind, DataLoader) and objects.library_of(kind) not in FRAMEWORKS)
 
 
 def _hides_position(value: Any) -> bool:
-    """An iterator with ordinary attributes is a wrapper, whose attributes are saved."""
+    """Return whether ``value`` is an iterator whose position cannot be saved.
+
+    An iterator with ordinary attributes is a wrapper, whose attributes are saved.
+    """
     return loaders.is_iterator(value) or (isinstance(value, Iterator) and not objects.members_of(value))
 
 
@@ -129,6 +152,7 @@ def _inner_layers(layer: Any, opens_containers: bool) -> Iterator[Any]:
 
 
 def _own_attributes(wrappers: list[Any]) -> Attributes:
+    """Watch the wrappers' own values, without the objects that they refer to."""
     roots = {f"wrapper {index}": getter_of(wrapper) for index, wrapper in enumerate(wrappers)}
     members = [member for wrapper in wrappers for member in objects.members_of(wrapper).values()]
     items = [item for member in members for item in _items_of(member) if objects.is_iterated(item)]

@@ -1,4 +1,8 @@
-"""The state of a loop's loaders at the instant from which a resume replays them. See ``journal``."""
+"""The state of a loop's loaders at the instant from which a resume replays them. See ``journal``.
+
+That instant is the *origin*, usually the start of the current epoch. To *replay* is to repeat the loop's
+*requests* (its ``iter`` and ``next`` calls) since then. A *pass* is one iteration over a ``DataLoader``.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +34,16 @@ class Context(NamedTuple):
 
 @dataclass
 class Origin:
+    """The RNG state and the wrappers' attributes at the origin, and the journal of what has followed."""
+
     context: Context
     journal: Journal = field(default_factory=Journal)
     rng: dict[str, Any] | None = None
     wrappers: AttributesRecord = field(default_factory=empty_record)
     slots: list[Slot] = field(default_factory=list)
+    """The attributes that held the iterator of an unfinished pass."""
     turns: Turns | None = None
-    """Those of the requests. The frameworks' own loaders need none."""
+    """The RNG states and numbers that single requests have used. The frameworks' own loaders need none."""
     is_truncated: bool = False
     """Whether the true origin was more than ``REREAD_MAX`` batches ago, or belonged to other loaders."""
 
@@ -62,6 +69,7 @@ class Origin:
 
     @contextmanager
     def request(self) -> Iterator[None]:
+        """Record the block as one request, with the passes that begin in it."""
         turn = nullcontext() if self.turns is None else self.turns.calling(self.journal.requests)
         try:
             with listening(self.pass_begins), turn:
@@ -72,7 +80,7 @@ class Origin:
     def pass_begins(self, tracker: LoaderTracker) -> None:
         tracker.first_batch.generators = self.context.generators
         tracker.report_progress = self.context.report_progress
-        tracker.needs_stand_in = self.journal.is_one_shot
+        tracker.needs_real_placeholder = self.journal.is_one_shot
         self.journal.pass_begins(tracker)
 
     def save(self, idle: dict[int, LoaderRecord]) -> JournalRecord:

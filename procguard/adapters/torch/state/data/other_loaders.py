@@ -1,7 +1,8 @@
 """Restores the persistent workers of loaders that the training loop does not read, such as for evaluation.
 
-Their RNG state continues from one pass to the next, and the loader draws a seed only in its first pass. The
-loaders of a restarted script are recognized by a description and by the order of their first pass.
+Their RNG state continues from one *pass* (iteration) to the next, and the loader draws a seed only in its
+first pass. The loaders of a restarted script are recognized by a description (the dataset's class, the batch
+size and the length) and by the order of their first pass.
 
 The position inside such a pass is not saved, so a job warns if the script reads one across snapshots.
 """
@@ -61,11 +62,13 @@ class OtherLoaders:
         OtherLoaders.current = self
 
     def before_pass(self, loader: DataLoader[Any]) -> None:
+        """Register a loader at its first pass. After a resume, give its tracker the matching record."""
         name = f"{type(loader.dataset).__name__} {loader.batch_size}"
         tracker = tracker_of(loader)
         with suppress(TypeError):
             name += f" {len(loader)}"
-        if tracker in (trackers := self._trackers.setdefault(name, [])):
+        trackers = self._trackers.setdefault(name, [])
+        if tracker in trackers:
             self._reused.add(name)
             return
         trackers.append(tracker)
@@ -85,7 +88,10 @@ class OtherLoaders:
                 _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
 
     def find_unsaved_positions(self, saved: Collection[LoaderTracker]) -> None:
-        """Call at each snapshot, with the trackers of the training loaders."""
+        """Set ``has_unsaved_position`` if another iterator was read on both sides of a snapshot.
+
+        Call at each snapshot, with the trackers of the training loaders.
+        """
         for tracker in saved:
             if (iterator := tracker.iterator()) is not None:
                 _batches_read.pop(iterator, None)
@@ -122,7 +128,10 @@ class OtherLoaders:
 
 @cache
 def watch_loaders() -> None:
-    """Call this early. Workers that have started before it cannot be restored."""
+    """Patch ``DataLoader.__iter__``, so that ``OtherLoaders`` sees each pass.
+
+    Call this early. Workers that have started before it cannot be restored.
+    """
     original = DataLoader.__iter__
     if not TrainerSettings.read().restart_count:  # the search would delay a restart, only to warn again
         _batches_read.update(dict.fromkeys(loaders.existing_iterators()))

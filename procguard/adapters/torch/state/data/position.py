@@ -1,4 +1,12 @@
-"""The place of a training loop in its epoch, and the way back to it after a restart."""
+"""The place of a training loop in its epoch, and the way back to it after a restart.
+
+``DataPosition`` is what the front ends use of this package. It records each *request* (an ``iter`` or
+``next`` call of the loop) and each *pass* (an iteration over a ``DataLoader``) since the *origin*. After a
+restart, it restores the state at the origin and *replays* the requests, mostly without loading samples.
+
+The origin normally moves to the start of each epoch. It stays behind while the loaders keep an iterator with
+a hidden position, such as a generator, which only a replay from its start can restore.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +25,8 @@ from procguard.adapters.torch.state.data.layers import Layers
 from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
 from procguard.adapters.torch.state.data.records import (
+    BATCH_CHECK,
+    INDEX_CHECK,
     LoaderRecord,
     OtherLoadersRecord,
     PositionRecord,
@@ -43,7 +53,7 @@ class DataPosition:
     Args:
         report_progress: called for each batch of a replay, which can take long.
         follows_others: False if the caller has several positions, and saves ``OtherLoaders`` itself.
-        generators: see ``FirstBatch``.
+        generators: the script's random number generators, from which a dataset may draw.
 
     Attributes:
         caveat: why a resume from the latest ``save`` may not be exact, or an empty string.
@@ -62,10 +72,12 @@ class DataPosition:
         self._candidate: Origin | None = None
         """Becomes the origin if this epoch's ``iter`` replaces all of the ``_inherited`` iterators."""
         self._inherited: list[Callable[[], Any]] = []
-        self._early: list[LoaderTracker] = []
-        self._earlier: list[LoaderTracker] = []
+        self._begun_at_creation: list[LoaderTracker] = []
+        self._before_origin: list[LoaderTracker] = []
+        """The trackers of the latest passes before the origin, whose state carries into their next pass."""
         self._has_new_layers = True
         self._has_used_iterator = False
+        """Whether the current loaders have inherited a hidden iterator from those that they replace."""
         self._attributes_of = cache(_attributes_of)
         self._others = OtherLoaders() if follows_others else None
         self._is_cycled: bool | None = None
@@ -74,18 +86,22 @@ class DataPosition:
 
     def creating_loaders(self) -> AbstractContextManager[None]:
         """Track the passes that begin in the block, since ``zip`` and the like call ``iter`` immediately."""
-        return listening(self._early.append)
+        return listening(self._begun_at_creation.append)
 
     def follow(self, loaders: Sequence[Any]) -> None:
-        """Call before the first ``begin_epoch`` with these loaders."""
+        """Find the wrappers and ``DataLoader`` objects inside ``loaders``, if these are new.
+
+        Call before the first ``begin_epoch`` with these loaders.
+        """
         if not self.layers.belong_to(loaders):
-            before = self.layers.kept_iterators()[1]
+            before = self.layers.kept_iterators().hidden
             self.layers = Layers(loaders)
-            after = self.layers.kept_iterators()[1]
+            after = self.layers.kept_iterators().hidden
             self._has_new_layers = True
             self._has_used_iterator = not set(map(id, before)).isdisjoint(map(id, after))
 
     def begin_epoch(self) -> None:
+        """Move the origin to this instant, unless a hidden iterator has to be replayed from the old one."""
         slots, hidden = self.layers.kept_iterators()
         journal = self._origin.journal
         is_too_long = not journal.counts and journal.requests > REREAD_MAX
@@ -96,19 +112,21 @@ class DataPosition:
             self._move_to(self._new_origin([], is_one_shot=True))
             self._origin.is_truncated = self._has_used_iterator or not self._has_new_layers
             self._origin.carry_over(
-                [early for early in dict.fromkeys(self._early) if early.iterator() is not None]
+                [early for early in dict.fromkeys(self._begun_at_creation) if early.iterator() is not None]
             )
         else:
             journal.begin_epoch()
         self._candidate = self._new_origin([]) if hidden and not slots else None
         self._inherited = list(map(getter_of, hidden))
         self._has_new_layers = False
-        self._early.clear()
+        self._begun_at_creation.clear()
 
     def anticipate(self, saved: PositionRecord) -> None:
-        """Call after ``begin_epoch``, if the restarted script makes requests before ``return_to``.
+        """Give the next requests the RNG states and numbers that they had in the saved job.
 
-        Those of a generator cannot be taken back, so they need their earlier inputs now.
+        Call after ``begin_epoch``, if the restarted script makes requests before ``return_to``.
+
+        Requests to a generator cannot be taken back, so they need their earlier inputs now.
         """
         if self._origin.journal.is_one_shot and "journal" in saved:
             owners = self.layers.steering_objects()
@@ -120,22 +138,26 @@ class DataPosition:
         return origin
 
     def _move_to(self, origin: Origin) -> None:
-        self._earlier = self._origin.journal.trackers or self._earlier
+        self._before_origin = self._origin.journal.trackers or self._before_origin
         if self._has_new_layers:  # a new loader must not get the state of the one that it replaces
-            self._earlier = [tracker for tracker in self._earlier if tracker in self.layers.trackers.values()]
+            self._before_origin = [
+                tracker for tracker in self._before_origin if tracker in self.layers.trackers.values()
+            ]
         self._origin = origin
 
     def fetching(self) -> AbstractContextManager[None]:
+        """Return a context manager that records its block as one request."""
         return self._origin.request() if self._candidate is None else self._first_request(self._candidate)
 
     @contextmanager
     def _first_request(self, candidate: Origin) -> Iterator[None]:
+        """Record an epoch's ``iter``, and move the origin if no inherited iterator has survived it."""
         self._candidate = None
         journal = self._origin.journal
         passes = len(journal.counts)
         with self._origin.request():
             yield
-        kept = set(map(id, self.layers.kept_iterators()[1]))
+        kept = set(map(id, self.layers.kept_iterators().hidden))
         if not any(id(get()) in kept for get in self._inherited):
             candidate.journal.take_first_request(journal, passes)
             self._move_to(candidate)
@@ -150,7 +172,9 @@ class DataPosition:
         records, omitted = self._save_passes(batches - untrained, untrained, loaders)
         idle = self._idle_trackers()
         if not records:
-            records = [self._save_idle(tracker) for tracker in self._earlier if tracker not in idle.values()]
+            records = [
+                self._save_idle(tracker) for tracker in self._before_origin if tracker not in idle.values()
+            ]
         stateful = None
         if loaders and all(map(is_stateful, loaders)):
             stateful = [
@@ -182,7 +206,7 @@ class DataPosition:
     @property
     def trackers(self) -> list[LoaderTracker]:
         """The trackers of the loaders whose position is saved."""
-        return [*self._origin.journal.trackers, *self._earlier]
+        return [*self._origin.journal.trackers, *self._before_origin]
 
     def _find_caveat(self, loaders: Sequence[Any], *, is_stateful: bool) -> str:
         if is_stateful:
@@ -198,7 +222,7 @@ class DataPosition:
     def _save_passes(
         self, trained: int, untrained: int, loaders: Sequence[Any]
     ) -> tuple[list[LoaderRecord], int]:
-        """Also return how many fetches a replay omits."""
+        """Return the records of the passes, and how many fetches a replay omits."""
         journal = self._origin.journal
         loads = dispatch.loads_per_batch(loaders)
         if loads and trained >= 2 and untrained < LOOKAHEAD:
@@ -230,7 +254,7 @@ class DataPosition:
         if not compares:
             saved = {**saved, "loaders": [{**loader, "first_batch": None} for loader in saved["loaders"]]}
         records = saved["loaders"]
-        for tracker in self._earlier:
+        for tracker in self._before_origin:
             tracker.rewind()
         replay = Replay(self._origin, self.layers, source)
         if saved["stateful"] is None:
@@ -252,11 +276,12 @@ class DataPosition:
         return iterator
 
     def _finish_replay(self, replay: Replay, saved: PositionRecord, *, compares: bool) -> None:
+        """Restore the attributes as they were at the snapshot, and check the order of the data."""
         for tracker, record in replay.resumed_passes():
             if (current := record["current_pass"]) is not None and current["check"] is not None:
                 tracker.attributes.apply(record["attributes"], iterated=not tracker.has_used_bookmark)
                 if compares:
-                    kind = int(tracker.is_stream)  # a stream has no indices
+                    kind = BATCH_CHECK if tracker.is_stream else INDEX_CHECK  # a stream has no indices
                     _compare_order(current["check"][kind], tracker.check[kind])
         if compares and replay.has_other_passes(saved):
             _report_other_order()
@@ -312,5 +337,8 @@ def _attributes_of(loader: Any) -> Attributes:
 
 
 def is_stateful(loader: Any) -> bool:
-    """Accelerate's wrapper has the methods even if the loader inside it does not."""
+    """Return whether a loader saves its own position.
+
+    Accelerate's wrapper has the methods even if the loader inside it does not.
+    """
     return hasattr(type(getattr(loader, "base_dataloader", loader)), "load_state_dict")

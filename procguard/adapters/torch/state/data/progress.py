@@ -17,7 +17,10 @@ _log = logging.getLogger(__name__)
 
 
 class ReplayProgress:
-    """``report`` tells the launcher that this rank does not hang."""
+    """Logs the remaining time on rank 0, while a resume reads ``total`` batches again.
+
+    ``report`` tells the launcher that this rank does not hang.
+    """
 
     def __init__(self, total: int, report: Callable[[], None]) -> None:
         self._total = total

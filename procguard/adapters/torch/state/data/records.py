@@ -2,6 +2,13 @@
 
 A *pass* is one iteration over a loader. A *draw* takes the indices of one batch from the sampler, and without
 workers also loads the batch.
+
+A resume *replays* the loop's ``iter`` and ``next`` calls since the *origin*, usually the start of the epoch.
+It yields dummies (*placeholders*) for trained batches. A *stream* is an ``IterableDataset``, and its
+*readers* are the loader's workers, or else the main process.
+
+A ``PositionRecord`` holds a ``LoaderRecord`` per pass, which holds a ``PassRecord``. Checkpoints contain
+these field names, so they must not change.
 """
 
 from __future__ import annotations
@@ -11,6 +18,10 @@ from typing import Any, TypedDict
 from procguard.adapters.torch.state.attributes import AttributesRecord
 from procguard.adapters.torch.state.rng import Sources
 
+INDEX_CHECK = 0
+BATCH_CHECK = 1
+"""The places of the two checksums in the ``check`` of a pass."""
+
 
 class RandomState(TypedDict):
     """What decides the next samples at one instant."""
@@ -18,7 +29,7 @@ class RandomState(TypedDict):
     rng: dict[str, Any]
     """The global RNG state."""
     attributes: AttributesRecord
-    """Those of the dataset, the sampler and the collate function."""
+    """The attributes of the dataset, the sampler and the collate function."""
 
 
 class Bookmark(TypedDict):
@@ -33,7 +44,7 @@ class Bookmark(TypedDict):
     members: dict[str, dict[str, str]]
     """The stream's attributes after the next batch. See ``stream_members``."""
     checksums: list[list[int]]
-    """Those of the next batches."""
+    """The checksums of the next batches."""
     variables: list[str]
     """The script's variables after those batches. See ``stream_variables``."""
 
@@ -44,7 +55,7 @@ class StreamRecord(TypedDict):
     batches: list[int]
     """How many of them each reader has loaded."""
     bookmarks: list[Bookmark | None]
-    """Each reader's latest."""
+    """Each reader's latest bookmark."""
     head: list[int]
     """The readers of the first batches, as far as a resume delivers those again."""
     next_reader: int
@@ -69,18 +80,20 @@ class ReloadRecord(TypedDict):
 
     skipped: int
     states: dict[int, RandomState]
-    """Those of the workers."""
+    """The state of each worker."""
     stream: StreamRecord | None
 
 
 class _OptionalPassEntries(TypedDict, total=False):
     stream: StreamRecord | None
     turns: TurnsRecord | None
-    """Those of a custom sampler."""
+    """The inputs of a custom sampler's calls."""
     reload: ReloadRecord | None
 
 
 class PassRecord(_OptionalPassEntries):
+    """How far one pass had come, and the states from which a resume repeats its draws."""
+
     start: RandomState
     draws: dict[int, RandomState]
     """The state before the first draw, and before each one that was made ahead of the training loop."""
@@ -107,7 +120,7 @@ class FirstBatchRecord(TypedDict):
 
     index: str
     state: RandomState | None
-    """That of the process which has loaded it, just before. None for a new worker."""
+    """The state of the process that has loaded the batch, just before. None for a new worker."""
     base_seed: int | None
     """None without workers."""
     checksums: list[int]
@@ -124,8 +137,10 @@ class _OptionalLoaderEntries(TypedDict, total=False):
 
 
 class LoaderRecord(_OptionalLoaderEntries):
+    """One ``DataLoader``, with its pass and its workers."""
+
     attributes: AttributesRecord
-    """Those of the dataset, the sampler and the collate function when the snapshot was taken."""
+    """The attributes of the dataset, the sampler and the collate function when the snapshot was taken."""
     current_pass: PassRecord | None
     """None between two passes."""
     workers: WorkersRecord | None
@@ -156,7 +171,7 @@ class Slot(TypedDict):
 
 
 class JournalRecord(TypedDict):
-    """``Journal`` and ``Origin`` describe the fields."""
+    """What has happened since the origin. ``Journal`` and ``Origin`` describe the fields."""
 
     epochs: Any
     counts: Any
@@ -185,6 +200,8 @@ class _OptionalPositionEntries(_WrapperEntries, total=False):
 
 
 class PositionRecord(_OptionalPositionEntries):
+    """The whole data position of one rank."""
+
     batches: int
     """How many batches of this epoch the training loop has received."""
     rng: dict[str, Any] | None

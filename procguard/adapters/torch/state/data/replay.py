@@ -1,4 +1,14 @@
-"""Repeats the requests of a saved journal, which returns every wrapper and generator to its position."""
+"""Repeats the requests of a saved journal, which returns every wrapper and generator to its position.
+
+A *request* is one ``iter`` or ``next`` call of the training loop. The *journal* counts them from the
+*origin*, usually the start of the epoch, and lists the *passes* (iterations over a ``DataLoader``) that they
+began. A replay restores the state at the origin, and makes as many requests again. Each pass takes its saved
+record, and yields dummies (*placeholders*) for the trained batches. Of a *spent* pass, which was over long
+before, only the length is saved.
+
+A journal is *one-shot* if an iterator such as a generator existed at the origin. That iterator cannot start
+over, so the replay gets one attempt, and counts the requests that the restarted script has already made.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +45,7 @@ class Source(NamedTuple):
     iterate: Iterate
     """Begins the resumed epoch."""
     iterate_earlier: Iterate
+    """Begins an epoch between the origin and the resumed epoch."""
     begun: Iterator[Any] | None = None
     """The iterator of the restarted loop, if its ``iter`` call has already taken a batch."""
 
@@ -43,7 +54,7 @@ class Replay:
     """One return to a saved position.
 
     Attributes:
-        origin: at first that of the restarted loop, and then that of the saved job.
+        origin: at first the origin of the restarted loop, and then the origin of the saved job.
     """
 
     def __init__(self, origin: Origin, layers: Layers, source: Source) -> None:
@@ -52,6 +63,7 @@ class Replay:
         self._source = source
 
     def run_or_reload(self, saved: PositionRecord, loaders: Sequence[Any]) -> Iterator[Any]:
+        """Replay, and return the iterator. If a wrapper fails on placeholders, retry with real batches."""
         if "journal" in saved and saved["journal"]["is_one_shot"]:
             return self._run(saved)
         try:
@@ -96,6 +108,7 @@ class Replay:
         return list(self.origin.journal.counts) != list(saved["journal"]["counts"])
 
     def _run(self, saved: PositionRecord) -> Iterator[Any]:
+        """Make one attempt at the replay, and return the iterator of the resumed epoch."""
         record = saved.get("journal") or Origin(self.origin.context).save(idle={})
         restarted = self.origin.journal
         done = self._requests_made(restarted) if record["is_one_shot"] else 0
@@ -137,7 +150,7 @@ class Replay:
         return sum(requests for requests in restarted.epochs if requests > 1)
 
     def _reopen_passes(self, restarted: Journal, passes: int) -> None:
-        """Turn the passes that those requests have begun into the first saved ones."""
+        """Turn the passes that the restarted script has begun into the first saved ones."""
         trackers = {entry.index: entry.tracker for entry in restarted.entries if entry.ended is None}
         for index, count in enumerate(restarted.counts[:passes]):
             if index in trackers and trackers[index].iterator() is not None:
@@ -147,6 +160,7 @@ class Replay:
         self.origin.journal.take_stock()
 
     def _repeat_requests(self, epochs: list[int], done: int, progress: ReplayProgress) -> Iterator[Any]:
+        """Make the given number of requests in each epoch, except for the first ``done`` overall."""
         journal = self.origin.journal
         journal.requests = done
         iterator = iter(()) if self._source.begun is None else self._source.begun
@@ -165,6 +179,7 @@ class Replay:
         return iterator
 
     def _restore_idle(self, records: dict[int, LoaderRecord]) -> None:
+        """Restore the loaders that have had no pass since the origin."""
         for index, record in records.items():
             tracker = self._layers.trackers.get(index)
             if tracker is not None and tracker not in self.origin.journal.trackers:
@@ -190,6 +205,7 @@ def _expected_passes(saved: PositionRecord) -> list[LoaderRecord | int]:
 
 
 def _has_gone_astray(tracker: LoaderTracker, record: LoaderRecord) -> bool:
+    """Return whether the replay has left a stream or sampler with another state than the saved one."""
     if record["current_pass"] is None or tracker.has_used_bookmark:
         return False
     return tracker.attributes.has_other_iterated_state(record["attributes"])

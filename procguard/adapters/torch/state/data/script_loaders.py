@@ -1,5 +1,8 @@
 """All loaders of a hand-written loop. Their requests show where one step ends and the next one begins.
 
+This serves ``Checkpointer(loader=...)``. The script's ``iter(loader)`` arrives at ``_begin_pass``, and begins
+a *pass*. Each ``next`` is a *request*, and arrives at ``_request``.
+
 Of the open passes, the one that was read first in this epoch is the *leader*. A request for its next batch is
 the top of the loop's body, which is the only place that a restarted script can return to.
 """
@@ -12,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from procguard.adapters.torch.internals.frames import is_any_cycled, is_called_by_generator, next_index_of
 from procguard.adapters.torch.state import rng
@@ -52,6 +55,16 @@ class Loop(Protocol):
     def returning(self) -> AbstractContextManager[None]: ...
 
 
+class _TrainingPass(NamedTuple):
+    loader: FollowedLoader
+    state: Pass
+
+
+class _ResumedPass(NamedTuple):
+    state: Pass
+    first_batch: int
+
+
 class ScriptLoaders:
     """Follows the loaders from ``add`` until ``close``.
 
@@ -73,9 +86,9 @@ class ScriptLoaders:
         self._permanent: int | None = None
         """How many loaders were added before this epoch. None between two epochs."""
         self._by_first_request: list[FollowedLoader] = []
-        self._training: tuple[FollowedLoader, Pass] | None = None
+        self._training: _TrainingPass | None = None
         """The leader of this epoch's latest step."""
-        self._resumed: tuple[Pass, int] | None = None
+        self._resumed: _ResumedPass | None = None
         self._unclaimed: dict[FollowedLoader, Batches] = {}
         """The restored passes that the script will begin inside the loop's body."""
         self._serial = 0
@@ -84,7 +97,7 @@ class ScriptLoaders:
         self._is_cycled: bool | None = None
 
     def add(self, loader: Any) -> None:
-        """A loader that is added during an epoch is dropped at the end of that epoch."""
+        """Follow a loader. If it is added during an epoch, it is dropped at the end of that epoch."""
         if not any(followed.loader is loader for followed in self.followed):
             followed = FollowedLoader(loader, self._generators, self._report_progress)
             self.followed.append(followed)
@@ -96,7 +109,9 @@ class ScriptLoaders:
         for followed in self.followed:
             followed.trained = []
             if (state := followed.latest) is not None:
-                state.number, state.offset, state.has_trained = 0, -state.fetched, False
+                state.number = 0
+                state.offset = -state.fetched
+                state.has_trained = False
 
     def end_epoch(self) -> None:
         if self._permanent is not None:
@@ -130,7 +145,10 @@ class ScriptLoaders:
     # --- following ----------------------------------------------------------------------------------
 
     def updated(self) -> None:
-        """Call after the first update that follows a batch of the leader."""
+        """Mark the leader's pass as a training pass.
+
+        Call after the first update that follows a batch of the leader.
+        """
         if (leader := self._leader()) is not None and (state := leader.latest) is not None:
             if not state.has_trained and state.number not in leader.trained:
                 leader.trained.append(state.number)
@@ -139,8 +157,11 @@ class ScriptLoaders:
             self._batches_per_step = max(1, state.untrained)
 
     def _dropped(self) -> None:
-        """``break``, ``islice`` and ``zip`` end a pass without exhausting it."""
-        if self._training is not None and self._training[1].has_trained:
+        """Handle an iterator that the script has dropped.
+
+        ``break``, ``islice`` and ``zip`` end a pass without exhausting it.
+        """
+        if self._training is not None and self._training.state.has_trained:
             self._pass_ended()
 
     def _pass_ended(self) -> None:
@@ -154,6 +175,7 @@ class ScriptLoaders:
         )
 
     def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
+        """Handle ``iter(loader)``. A pass in another thread, or nested in the leader's, is not followed."""
         if threading.get_ident() != self._thread:
             return owner.iterate()
         self._loop.poll_updates()
@@ -178,12 +200,14 @@ class ScriptLoaders:
             # step, because the ranks' passes may end at different ones.
             state.is_evaluation = not is_called_by_generator(2)
         self._loop.pass_continues(may_evaluate=state.is_evaluation)
-        owner.latest, batches = state, Batches(owner, state, self._request, self._dropped)
+        batches = Batches(owner, state, self._request, self._dropped)
+        owner.latest = state
         if self.saved is None:
             owner.begin(batches)
         return batches
 
     def _request(self, batches: Batches) -> Any:
+        """Handle ``next(batches)``: finish a pending resume, end a complete step, and return a batch."""
         owner = batches.owner
         state = batches.state
         if state is not owner.latest or threading.get_ident() != self._thread:
@@ -203,7 +227,7 @@ class ScriptLoaders:
         is_training = not state.is_evaluation and self.saved is None
         try:
             if is_leading and is_training:
-                self._training = owner, state
+                self._training = _TrainingPass(owner, state)
                 self._loop.pass_continues()
                 if self._loop.is_step_complete:
                     self._end_step(batches)
@@ -217,7 +241,9 @@ class ScriptLoaders:
         return batches.held.popleft()
 
     def _end_step(self, batches: Batches) -> None:
-        """A step ends only if a batch follows, because scripts do not expect an empty pass after a resume.
+        """End the step at the leader's request for its next batch.
+
+        A step ends only if a batch follows, because scripts do not expect an empty pass after a resume.
 
         The exception is a pass that is empty anyway, since other ranks' passes may not be.
         """
@@ -264,7 +290,7 @@ class ScriptLoaders:
                 self._is_cycled = is_any_cycled(state.get_iterator() for state in passes)
         return ScriptLoadersRecord(
             loaders=[followed.save(is_open=is_open(followed.latest)) for followed in self.followed],
-            leader=None if self._training is None else self.followed.index(self._training[0]),
+            leader=None if self._training is None else self.followed.index(self._training.loader),
             others=self._others.save(except_for=()),
             ranks=self._ranks,
             batches_per_step=self._batches_per_step,
@@ -282,27 +308,33 @@ class ScriptLoaders:
     @property
     def first_batch(self) -> int:
         if self.saved is None:
-            return self._resumed[1] if self._resumed and self._resumed[0].is_open else 0
+            return self._resumed.first_batch if self._resumed and self._resumed.state.is_open else 0
         leader = self.saved["leader"]
         record = None if leader is None else self._fitted(self.saved, leader)
         return max(0, record["offset"] + record["position"]["batches"] - record["untrained"]) if record else 0
 
     def _approach_position(self, saved: ScriptLoadersRecord, owner: FollowedLoader, state: Pass) -> None:
-        """Of the passes before the interrupted one, those that have trained are empty. The rest run again."""
+        """Return to the saved position if the restarted script has reached the interrupted pass.
+
+        Of the passes before the interrupted one, those that have trained are empty. The rest run again.
+        """
         index = self.followed.index(owner)
         if index >= len(saved["loaders"]) or (record := saved["loaders"][index]) is None:
             return
         if index == saved["leader"] and state.number >= record["number"]:
-            self._resumed = (state, self.first_batch)
+            self._resumed = _ResumedPass(state, self.first_batch)
             self._by_first_request = []
             self.return_to_position()
-            _mention_restarted_index(state, self._resumed[1])
+            _mention_restarted_index(state, self._resumed.first_batch)
         elif state.number in record["trained"]:
             state.is_exhausted = True
             raise StopIteration
 
     def return_to_position(self, *, trains: bool = True) -> None:
-        """A job that ``trains`` no further may still read its loaders, as ``update_bn`` does."""
+        """Return all loaders to the saved position.
+
+        A job that ``trains`` no further may still read its loaders, as ``update_bn`` does.
+        """
         saved = self.saved
         assert saved is not None
         records = [(followed, self._fitted(saved, index)) for index, followed in enumerate(self.followed)]
@@ -343,7 +375,11 @@ class ScriptLoaders:
 
 
 def _mention_restarted_index(state: Pass, first_batch: int) -> None:
-    """This is no alarm, because many loops only print their index. After a stop, no repeated step tells."""
+    """Log a hint if ``enumerate`` has restarted its count in a resumed pass.
+
+    This is not an error, because many loops only print their index. After a requested stop, no step is
+    repeated that would reveal the difference.
+    """
     index = next_index_of(state.get_iterator()) if first_batch else None
     if index is not None and index < first_batch:
         _log.warning(

@@ -1,4 +1,10 @@
-"""What the main process knows about the readers of a stream, and how it sends them to a saved batch."""
+"""What the main process knows about the readers of a stream, and how it sends them to a saved batch.
+
+A *stream* is an ``IterableDataset``, of which each reader has its own copy. For one *pass* (iteration), the
+log counts each reader's batches, and keeps its latest *bookmark*: a state from which it can continue. A
+snapshot may need the position of a few batches ago, so the latest batches wait in ``_recent`` before they are
+added to the ``_settled`` record.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +59,10 @@ class StreamLog:
         record["next_reader"] = (reader + 1) % len(record["batches"])
 
     def seek(self, ask: Ask, index: Any, report: Callable[[], None]) -> tuple[list[Any], list[SeekReply]]:
-        """Return the first batches, as far as the record asks for them, and the readers' last replies."""
+        """Move all readers to the saved position.
+
+        Return the first batches, as far as the record asks for them, and the readers' last replies.
+        """
         saved = self._settled
         requests = {
             reader: Seek(batches, saved["bookmarks"][reader], saved["head"].count(reader), index)
@@ -76,7 +85,7 @@ class StreamLog:
 
 
 def _fitted(saved: StreamRecord | None, readers: int) -> StreamRecord:
-    """Return a copy. If the script has changed ``num_workers``, only the number of batches is kept."""
+    """Return a copy of the record. If ``num_workers`` has changed, only the number of batches is kept."""
     if saved is not None and len(saved["batches"]) == readers:
         return StreamRecord(
             batches=list(saved["batches"]),
@@ -84,7 +93,8 @@ def _fitted(saved: StreamRecord | None, readers: int) -> StreamRecord:
             head=list(saved["head"]),
             next_reader=saved["next_reader"],
         )
-    total, head = (0, 0) if saved is None else (sum(saved["batches"]), len(saved["head"]))
+    total = 0 if saved is None else sum(saved["batches"])
+    head = 0 if saved is None else len(saved["head"])
     return StreamRecord(
         batches=[len(range(reader, total, readers)) for reader in range(readers)],
         bookmarks=[None] * readers,

@@ -1,4 +1,9 @@
-"""Undoes what ``load_state_dict`` has done to the attributes of a stream, wholly or in part."""
+"""Undoes what ``load_state_dict`` has done to the attributes of a stream, wholly or in part.
+
+A *stream* is an ``IterableDataset``. In a resume, ``StreamReader`` tries the stream's saved state. If that
+yields the wrong samples, ``Start`` undoes the whole attempt. Otherwise, ``remove_traces_of_load`` keeps the
+loaded position from affecting later epochs.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +59,7 @@ class Start:
 
 
 def describe(graph: ObjectGraph) -> Description:
+    """Return the members of each object in the stream that has a ``state_dict``."""
     return {
         node.path: {key: _literal(node, value) for key, value in objects.members_of(owner).items()}
         for node, owner in _owners(graph)

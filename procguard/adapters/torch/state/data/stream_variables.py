@@ -2,6 +2,10 @@
 
 A state that omits one of them, such as the set in a filter for duplicates, can yield the right samples for
 a long time. Libraries are trusted to declare what the next samples do not reveal.
+
+A *stream* is an ``IterableDataset``, and its *state* is the result of its ``state_dict()``. ``StreamReader``
+stores the result of ``summarize`` with a state, and rejects the state in a resume if the summary differs.
+``backup`` lets it undo that attempt.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def summarize(roots: Iterable[Any]) -> list[str]:
 
 
 def is_number(entry: str) -> bool:
+    """Return whether an entry of ``summarize`` has a plain integer as its summary."""
     return entry.rpartition("=")[2].lstrip("-").isdecimal()
 
 
@@ -78,6 +83,7 @@ def backup(roots: Iterable[Any]) -> list[Callable[[], object]]:
 
 
 def _variables(roots: Iterable[Any]) -> Iterator[Variable]:
+    """Yield the script's variables that a breadth-first search from ``roots`` reaches."""
     pending = deque(roots)
     seen = dict[int, Any]()
     while pending and len(seen) < OBJECTS_MAX:
@@ -111,9 +117,8 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
     bases = [base for base in kind.__mro__ if objects.library_of(base) is None]
     for base in bases:
         attributes += _data_attributes(base, vars(base))
-    return attributes, [
-        member for base in bases for member in vars(base).values() if type(member) is FunctionType
-    ]
+    methods = [member for base in bases for member in vars(base).values() if type(member) is FunctionType]
+    return attributes, methods
 
 
 def _shared_variables(function: FunctionType) -> Iterator[Variable]:
@@ -165,7 +170,9 @@ def _containers_in(value: Any) -> list[Any]:
     """Return a container and those directly in it, such as the buckets of a dictionary."""
     if not isinstance(value, _MUTABLE) or objects.library_of(type(value)) not in ("builtins", "collections"):
         return []
-    items = () if len(value) > ITEMS_MAX else value.values() if isinstance(value, dict) else value
+    if len(value) > ITEMS_MAX:
+        return [value]
+    items = value.values() if isinstance(value, dict) else value
     return [value, *(item for item in items if type(item) in _MUTABLE)]
 
 
@@ -174,7 +181,7 @@ def _size_of(container: Any) -> int:
 
 
 def _checksum_of_contents(value: Any) -> int:
-    """Covers a scalar, or the size of a container and, if it is small, the scalars in it."""
+    """Return a checksum of a scalar, or of a container's size and, if it is small, its scalars."""
     if type(value) in SCALARS:
         items = [value[:ITEMS_MAX] if isinstance(value, (str, bytes)) else value]
     elif isinstance(value, set) or len(value) > ITEMS_MAX:
@@ -187,7 +194,10 @@ def _checksum_of_contents(value: Any) -> int:
 
 def _refill(container: Any, items: Any) -> None:
     container.clear()
-    (container.extend if isinstance(container, (list, deque)) else container.update)(items)
+    if isinstance(container, (list, deque)):
+        container.extend(items)
+    else:
+        container.update(items)
 
 
 def _checksum_of(generator: Any) -> int:

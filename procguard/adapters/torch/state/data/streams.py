@@ -1,4 +1,4 @@
-"""Reads a stream in one process, and returns it to a batch after a restart.
+"""Reads a *stream* (an ``IterableDataset``) in one process, and returns it to a batch after a restart.
 
 A stream's ``state_dict()`` may omit something, such as a shuffle buffer. So a *bookmark* holds that state
 together with checksums of the batches that followed. A resume uses the state only if it yields those batches
@@ -97,7 +97,10 @@ class StreamReader:
         self._cost_s = 0.0
 
     def _owners(self) -> dict[str, Any]:
-        """As in torchdata, the dataset, its iterator or both may hold the state."""
+        """Return the objects that have a ``state_dict``, by name.
+
+        As in torchdata, the dataset, its iterator or both may hold the state.
+        """
         owners = {"dataset": self._dataset}
         if self._iterator is not self._dataset:
             owners["iterator"] = self._iterator
@@ -106,6 +109,7 @@ class StreamReader:
     # --- training -----------------------------------------------------------------------------------
 
     def fetch(self, index: Any) -> Any:
+        """Load the next batch, and begin or extend a bookmark if one is due."""
         self.new_bookmark = None
         is_due = self._batches and not self._batches % INTERVAL_BATCHES and time.monotonic() >= self._due_at
         if self._unfinished is None and is_due:
@@ -131,6 +135,7 @@ class StreamReader:
         self._constants = set(filter(stream_variables.is_number, self._variables()))
 
     def _measured(self, work: Callable[[], None]) -> None:
+        """Do ``work`` for a bookmark, and add up its cost. An error turns bookmarks off for this reader."""
         began_at = time.thread_time()
         try:
             work()
@@ -172,7 +177,7 @@ class StreamReader:
     # --- resuming -----------------------------------------------------------------------------------
 
     def seek(self, request: Seek) -> SeekReply:
-        """Returns after about ``REPLY_S``, so that the caller can report progress."""
+        """Move toward the requested batch for about ``REPLY_S``, so that the caller can report progress."""
         self._seeking = self._seeking or self._seek(request)
         reply = next(self._seeking)
         if reply.is_done:
@@ -213,7 +218,7 @@ class StreamReader:
         self._start.restore()
 
     def _try_bookmark(self, bookmark: Bookmark, index: Any) -> str:
-        """Return what is wrong with the stream's state, or an empty string."""
+        """Load a bookmark and check the next batches. Return what is wrong, or an empty string."""
         self._rewind()
         graph = self._attributes.graph
         states = decoded(bookmark["states"])

@@ -1,7 +1,12 @@
 """Records what a ``DataLoader`` has drawn, so that another process can return it to the same place.
 
+A *pass* is one iteration over the loader, and a *draw* takes the indices of one batch from its sampler. For
+each pass, the iterator calls ``before_iterator`` (or ``before_reuse``) and ``begin_pass``. For each batch, it
+calls ``draw`` and, once the batch is loaded, ``record``.
+
 Workers and wrappers draw ahead of the training loop. A resume therefore repeats the last draws, each from the
-RNG state with which it began. Earlier draws load nothing. ``records`` defines passes and draws.
+RNG state with which it began. Earlier draws load nothing, and yield dummies (*placeholders*). This
+repetition is the *replay*. A *stream* (an ``IterableDataset``) has no indices, so it *seeks* instead.
 """
 
 from __future__ import annotations
@@ -29,6 +34,8 @@ from procguard.adapters.torch.state.attributes import Selector
 from procguard.adapters.torch.state.data.contents import watch_batch
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.records import (
+    BATCH_CHECK,
+    INDEX_CHECK,
     Bookmark,
     LoaderRecord,
     PassRecord,
@@ -56,12 +63,12 @@ class LoaderTracker:
         resume: a result of ``save``, to which the next pass returns.
         loads_iterated: whether a resume gives streams and samplers their declared state before its replay.
         total: the batches that all passes have yielded.
-        check: changes if the pass yields other data.
+        check: two checksums, which change if the pass yields other data.
         must_seek: whether the iterator has to call ``seek`` before it loads a batch.
         head: the first batches of a stream, which the iterator yields before those after the ``seek``.
-        spent: makes the next pass a spent one, with this many batches. See ``journal``.
+        spent: makes the next pass yield only this many placeholders, because it was over long ago.
         placeholder: what a replay yields in place of a trained batch.
-        needs_stand_in: whether that has to be a real batch, because an error in a wrapper would be final.
+        needs_real_placeholder: whether that must be a real batch, because a wrapper's error would be final.
         unsaved_data: the changed attributes of the dataset that the latest record lacks.
         samplers: functions that return the objects which choose the indices, by their path.
     """
@@ -79,8 +86,8 @@ class LoaderTracker:
         self.iterator: Callable[[], Any] = lambda: None
         self.spent: int | None = None
         self.placeholder: Any = {}
-        self._stand_in: Any = None
-        self.needs_stand_in = self.was_carried_over = False
+        self._real_placeholder: Any = None
+        self.needs_real_placeholder = self.was_carried_over = False
         self.has_overlapping_passes = self.has_unsaved_list = False
         self.unsaved_data: list[str] = []
         self._first_tensor: Callable[[], Any] = lambda: None
@@ -90,6 +97,7 @@ class LoaderTracker:
         libraries = {objects.library_of(type(get())) for get in self.samplers.values()}
         self._has_custom_sampler = not libraries <= {"torch", "accelerate"}
         self._turns: Turns | None = None
+        """The RNG states and numbers that a custom sampler has used in single draws."""
         self._reload: ReloadRecord | None = None
         self.resume: LoaderRecord | None = None
         self.loads_iterated = False
@@ -142,7 +150,7 @@ class LoaderTracker:
         return checksum
 
     def carry_over(self) -> None:
-        """Call at an origin that the current pass outlives."""
+        """Record where the current pass is, because it continues into an epoch from which replays start."""
         self.was_carried_over = True
         self._reload = self._reload_record(self._yielded)
         self._first_tensor = lambda: None
@@ -157,11 +165,14 @@ class LoaderTracker:
             self._first_tensor = first_tensor  # the wrappers have got that batch, not its repetition
 
     def end_replay(self) -> None:
-        """No placeholder may reach training, even if the wrappers have taken fewer batches than before."""
+        """Finish skipping, and stop yielding placeholders.
+
+        No placeholder may reach training, even if the wrappers have taken fewer batches than before.
+        """
         loaders.catch_up(self.iterator())
         self._placeholders = 0
         self.placeholder = {}
-        self._stand_in = None
+        self._real_placeholder = None
 
     def rewind(self) -> None:
         """Undo a pass that a restarted framework has begun before the resume."""
@@ -178,8 +189,8 @@ class LoaderTracker:
         saved = None if resume is None else resume["workers"]
         current = None if resume is None else resume["current_pass"]
         if current is not None:
-            if self.needs_stand_in and current["placeholders"]:
-                self.placeholder = self._load_stand_in(loader)
+            if self.needs_real_placeholder and current["placeholders"]:
+                self.placeholder = self._load_real_placeholder(loader)
             self._restore(current["start"])
         elif resume is not None:
             self.attributes.apply(resume["attributes"])
@@ -203,7 +214,7 @@ class LoaderTracker:
         return self._workers.base_seed
 
     def before_reuse(self) -> None:
-        """Persistent workers begin another pass, without a new iterator."""
+        """Report that the loader begins another pass without a new iterator, as with persistent workers."""
         if listener := current_listener():
             listener(self)
 
@@ -211,15 +222,16 @@ class LoaderTracker:
         """Return how many batches the pass had, and one that stands in for them."""
         count = self.spent or 0
         self.spent = None
-        return count, self._load_stand_in(loader) if count else None
+        return count, self._load_real_placeholder(loader) if count else None
 
-    def _load_stand_in(self, loader: DataLoader[Any]) -> Any:
-        if self._stand_in is None:
+    def _load_real_placeholder(self, loader: DataLoader[Any]) -> Any:
+        if self._real_placeholder is None:
             with self.loading(), rng.preserved(self.first_batch.generators):
-                self._stand_in = loaders.untracked_batch(loader)
-        return self._stand_in
+                self._real_placeholder = loaders.untracked_batch(loader)
+        return self._real_placeholder
 
     def begin_pass(self, iterator: Any) -> None:
+        """Reset the counters for a new pass. If ``resume`` is set, restore the start of the saved pass."""
         self.iterator = weakref.ref(iterator)
         self._first_tensor = lambda: None
         resume, self.resume = self.resume, None
@@ -261,22 +273,23 @@ class LoaderTracker:
         )
 
     def seek(self, ask: Ask, index: Any) -> int:
-        """Move a stream past the batches that were trained before the resume. Return whose turn it is."""
+        """Move a stream past the batches that were trained before the resume. Return the next reader."""
         assert self._replayed is not None
         self.must_seek = False
         self.head, replies = self._stream.seek(ask, index, self.report_progress)
         self.has_used_bookmark = any(reply.has_used_bookmark for reply in replies)
         self._drawn = self._yielded = self._replayed["skipped"]
-        self.total += self._yielded if self.head else 0
+        if self.head:
+            self.total += self._yielded
         for state in filter(None, (reply.worker_state for reply in replies)):
             self._workers.record(self._yielded - 1, state)
         return self._stream.next_reader
 
     def draw(self, next_index: Callable[[], Any]) -> Any:
+        """Return the sampler's next indices, and record the state before. A replay restores it first."""
         if self.is_stream and self._has_workers and self._drawn:
-            return (
-                next_index()
-            )  # it carries no information, and the workers' timing decides how many there are
+            # The index carries no information, and the workers' timing decides how many there are.
+            return next_index()
         if self._replayed is not None and self._drawn in self._replayed["draws"]:
             self._restore(self._replayed["draws"][self._drawn])
         if not self._drawn:
@@ -290,9 +303,9 @@ class LoaderTracker:
                 index = next_index()
         finally:
             if self._turns is not None and self._drawn in self._turns:
-                self.check[0] = 0  # a resume may lack the earlier turns
+                self.check[INDEX_CHECK] = 0  # a resume may lack the earlier turns
             self._drawn += 1
-        self.check[0] = zlib.crc32(repr(index).encode(), self.check[0])
+        self.check[INDEX_CHECK] = zlib.crc32(repr(index).encode(), self.check[INDEX_CHECK])
         if is_first_load and not self._has_workers:
             self.first_batch.requested_in_process(index)
         elif is_first_load and self.is_ordered and not self._workers.are_lost:
@@ -314,13 +327,15 @@ class LoaderTracker:
             self.has_overlapping_passes = True
         if not self._placeholders:
             return False
-        self._placeholders, self.total = self._placeholders - 1, self.total + 1
+        self._placeholders -= 1
+        self.total += 1
         return True
 
     def loading(self) -> AbstractContextManager[None]:
         return listening(None)  # a dataset may iterate over a loader of its own
 
     def record(self, batch: Any, sent: WorkerState | None = None, bookmark: Bookmark | None = None) -> None:
+        """Count a loaded batch, and keep the state that its worker or its stream has sent along."""
         self.first_batch.arrived(batch)
         if not self._yielded:
             self._first_tensor = watch_batch(batch)
@@ -329,13 +344,16 @@ class LoaderTracker:
             self.has_unsaved_list |= sent.has_unsaved_list
         if self.is_stream:
             self._stream.record(0 if sent is None else sent.worker, bookmark)
-            self.check[1] = sample_checksum(internals.tree_leaves(getattr(batch, "data", batch))[:4])
-        self._yielded, self.total = self._yielded + 1, self.total + 1
+            self.check[BATCH_CHECK] = sample_checksum(
+                internals.tree_leaves(getattr(batch, "data", batch))[:4]
+            )
+        self._yielded += 1
+        self.total += 1
         for number in [draw for draw in self._draws if 0 < draw < self._yielded - self._history]:
             del self._draws[number]
 
     def set_idle(self, is_idle: bool) -> None:
-        """The workers are idle if the training loop has received every batch that they were asked for."""
+        """Record whether the training loop has received every batch that the workers were asked for."""
         self._workers.is_idle = is_idle
 
     # --- saving -------------------------------------------------------------------------------------
@@ -462,6 +480,7 @@ class LoaderTracker:
 
 
 def _is_order(node: Node, value: Any, has_changed: bool) -> bool:
+    """Select the members in which a sampler may keep its order of the samples."""
     return bool(node.path) and not node.is_data and isinstance(value, (list, np.ndarray, torch.Tensor))
 
 
@@ -509,7 +528,7 @@ def is_in_request() -> bool:
 
 
 def listening(listener: Listener | None) -> AbstractContextManager[None]:
-    """Track the loaders that begin a pass in this thread, however they are wrapped, and pass them on."""
+    """Call ``listener`` with the tracker of each loader that begins a pass in this block and thread."""
     _install()
     return replaced(_listeners, {(os.getpid(), threading.get_ident()): listener})
 
@@ -520,7 +539,8 @@ def _install() -> None:
         if (listener := current_listener()) is None:
             # The script may renew such an iterator at any time.
             return _trackers.get(loader) if loaders.keeps_iterator(loader) else None
-        listener(tracker := tracker_of(loader))
+        tracker = tracker_of(loader)
+        listener(tracker)
         return tracker
 
     loaders.track_iterators(find_tracker)

@@ -2,6 +2,9 @@
 
 An endless sampler or generator reshuffles in the middle of its iteration, from the RNG state or the epoch of
 that moment. A *turn* is a call that has drawn random numbers, or before which the script has set a number.
+
+The *numbers* are the numeric attributes of samplers and wrappers, such as ``epoch``. A *replay* repeats all
+calls after a restart, and restores the recorded inputs before each turn.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ class Turns:
 
     Args:
         owners: functions that return the objects which the iterator may read, by name.
-        generators: those of the script, from which it may draw besides the owners' and the global ones.
+        generators: the script's RNGs, from which it may draw besides the owners' and the global ones.
 
     Attributes:
         has_gaps: whether a turn was dropped. That matters only to an iterator that remembers its draws.
@@ -52,13 +55,14 @@ class Turns:
         """The numbers that the script has set. All others are left to the restarted script."""
         self._first_numbers = self._numbers()
         self._last_numbers = self._first_numbers
-        self._run = 0
+        self._consecutive_draws = 0
 
     def __contains__(self, call: int) -> bool:
         return call in self._turns
 
     @contextmanager
     def calling(self, call: int) -> Iterator[None]:
+        """Wrap the call with this number. Restore its inputs if it is a repeat, or else record them."""
         if call < self._calls:
             self._repeat(call)
             try:
@@ -76,7 +80,7 @@ class Turns:
             self._calls = call + 1
             self._last_numbers = self._numbers()
             has_drawn = not _is_same(before, self._sources())
-            self._run = self._run + 1 if has_drawn else 0
+            self._consecutive_draws = self._consecutive_draws + 1 if has_drawn else 0
             if has_drawn or was_assigned:
                 self._add(call, numbers, before if has_drawn else None)
 
@@ -85,6 +89,7 @@ class Turns:
         return TurnsRecord(calls=self._calls, turns=dict(self._turns), has_gaps=self.has_gaps)
 
     def _find_assignments(self, numbers: Numbers) -> bool:
+        """Return whether the script has set a number since the last call, and remember which."""
         changed = {place for place, value in numbers.items() if value != self._last_numbers.get(place, value)}
         # A restarted script has already set these for the resumed epoch, so a replay first takes that back.
         for place in sorted((changed - self._assigned) & self._first_numbers.keys()):
@@ -98,7 +103,7 @@ class Turns:
             rng.compact(random["shared"])
         assigned = [(*place, value) for place, value in numbers.items() if place in self._assigned]
         self._turns[call] = Turn(numbers=assigned, random=random)
-        if self._run > RUN_HEAD + RUN_TAIL:
+        if self._consecutive_draws > RUN_HEAD + RUN_TAIL:
             self.has_gaps = True
             self._drop_random(call - RUN_TAIL)
         if len(self._turns) > TURNS_MAX:
@@ -106,6 +111,7 @@ class Turns:
             del self._turns[min(self._turns.keys() - {0})]
 
     def _drop_random(self, call: int) -> None:
+        """Drop the RNG state of a turn, and the whole turn unless it has new numbers."""
         numbers = self._turns.pop(call)["numbers"]
         previous = max(earlier for earlier in self._turns if earlier < call)
         if numbers != self._turns[previous]["numbers"]:

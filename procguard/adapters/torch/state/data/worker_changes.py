@@ -12,7 +12,9 @@ LIST_ITEMS_MAX = 1024
 
 
 class WorkerChanges:
-    """Most datasets change nothing, so this looks only after 1, 2, 4 and so on batches.
+    """Compares a worker's copy of the dataset with its initial state.
+
+    Most datasets change nothing, so this looks only after 1, 2, 4 and so on batches.
 
     Attributes:
         has_unsaved_list: whether a list of numbers has changed, such as the recent samples that an
@@ -39,6 +41,7 @@ class WorkerChanges:
         return self._attributes.capture(lambda *_: False, declared=True)["declared"]
 
     def _undeclared_lists(self) -> dict[tuple[str, str], list[Any]]:
+        """Return copies of the short integer lists that no ``state_dict()`` covers, by owner and key."""
         declaring = tuple(f"{path}." for path in self._initial["declared"])
         return {
             (path, key): list(value)

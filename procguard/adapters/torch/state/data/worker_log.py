@@ -1,4 +1,8 @@
-"""The main process's copy of the states that a loader's workers send with their batches."""
+"""The main process's copy of the states that a loader's workers send with their batches.
+
+Workers load ahead of training, so a snapshot needs the state that each had before a given batch, not its
+current one. ``LoaderTracker`` keeps the last few here. A *pass* is one iteration over the loader.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ class WorkerLog:
         self.is_persistent = is_persistent
         self.is_idle = True
         self.are_lost = False
+        """Whether the workers' states at the start of this pass are unknown."""
         self.base_seed = 0
         self.dataset: AttributesRecord | None = None
         self._first: dict[int, RandomState] = {}
@@ -26,6 +31,7 @@ class WorkerLog:
         self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
 
     def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, shares_stream: bool) -> None:
+        """Start from the ``saved`` states, or from where ``yielded`` batches have left persistent workers."""
         if saved is not None:
             self._first = saved["states"]
             self.are_lost = saved["are_lost"]
@@ -44,8 +50,10 @@ class WorkerLog:
         self._recent.setdefault(sent.worker, deque(maxlen=LOOKAHEAD + 1)).append((number, sent.state))
 
     def states_before(self, batch: int) -> dict[int, RandomState]:
+        """Return each worker's latest known state before the batch with this number."""
         states = dict(self._first)
         for worker, recent in self._recent.items():
-            for state in [state for number, state in recent if number < batch][-1:]:
-                states[worker] = state
+            for number, state in recent:
+                if number < batch:
+                    states[worker] = state
         return states

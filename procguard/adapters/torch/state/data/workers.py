@@ -1,4 +1,8 @@
-"""Runs in the workers of a ``DataLoader``: restores their RNG state, and sends it along with each batch."""
+"""Runs in the workers of a ``DataLoader``: restores their RNG state, and sends it along with each batch.
+
+The tracked iterator in the main process takes the state off again. For a *stream* (an ``IterableDataset``),
+``Worker`` also replaces PyTorch's fetcher, so that a resume can send it to a saved batch with a ``Seek``.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,8 @@ from procguard.adapters.torch.state.values import SCALARS
 
 @dataclass
 class WorkerState:
+    """What a worker sends with a batch: its state after loading that batch."""
+
     worker: int
     state: RandomState
     bookmark: Bookmark | None = None
@@ -28,6 +34,7 @@ class WorkerState:
 
 
 def loader_attributes(dataset: Any, collate: Any, sampling: Any = None) -> Attributes:
+    """Begin to watch the attributes of a loader's dataset, collate function and samplers."""
     roots = {"dataset": dataset, "collate": collate}
     return Attributes(lambda: roots | {"loader": sampling}, data=roots, is_loader=True)
 

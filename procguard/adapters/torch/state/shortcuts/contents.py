@@ -19,7 +19,10 @@ class Contents:
         self._items = list(chain.from_iterable(self._filled))
 
     def are_unchanged(self) -> bool:
-        """Compares by identity, because equality would confuse ``1`` with ``True``, and fail for tensors."""
+        """Return whether the containers still hold the same objects.
+
+        Compares by identity, because equality would confuse ``1`` with ``True``, and fail for tensors.
+        """
         has_same_lengths = list(map(len, self._containers)) == self._lengths
         return has_same_lengths and are_same(chain.from_iterable(self._filled), self._items)
 

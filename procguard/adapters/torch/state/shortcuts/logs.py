@@ -17,6 +17,7 @@ ENTRIES_FROM = 64
 BLOCK_ENTRIES = 512
 """A block stays in the CPU cache between its check and its encoding."""
 _ARRAY_TAG = b"\xdd"
+"""Begins a MessagePack array with a 32-bit length."""
 
 
 def is_log(value: list[Any]) -> bool:
@@ -24,7 +25,10 @@ def is_log(value: list[Any]) -> bool:
 
 
 def pack(entries: list[Any], encode: Callable[[Any], Any]) -> dict[str, Any]:
-    """``encode`` converts the entries that MessagePack would not restore exactly."""
+    """Return the stored form of a log: an array of MessagePack blocks, and the other entries by index.
+
+    ``encode`` converts the entries that MessagePack would not restore exactly.
+    """
     blocks = list[bytes]()
     others = {}
     for start in range(0, len(entries), BLOCK_ENTRIES):

@@ -1,4 +1,9 @@
-"""Finds the modules whose attributes are the same objects as at their last full comparison."""
+"""Finds the modules whose attributes are the same objects as at their last full comparison.
+
+Such a module is *settled*, and ``Attributes`` skips it in its search for changes. Modules are checked in
+blocks. A block records the items of all containers in its modules, and compares them by identity. Recording
+takes time too, so a block that keeps changing pauses ever longer before it records again.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,17 @@ _IMMUTABLE = (tuple, frozenset, torch.Size)
 
 
 class SettledModules:
-    """Covers the modules whose tensors the caller of ``graph`` saves."""
+    """Filters the objects of ``graph``. Only modules whose tensors are saved elsewhere can settle."""
 
     def __init__(self, graph: ObjectGraph) -> None:
         modules: list[Node] = []
         self._others: list[Node] = []
         for node in graph.nodes.values():
-            is_covered = isinstance(owner := node.get(), nn.Module) and graph.is_saved_by_caller(owner)
-            (modules if is_covered else self._others).append(node)
+            owner = node.get()
+            if isinstance(owner, nn.Module) and graph.is_saved_by_caller(owner):
+                modules.append(node)
+            else:
+                self._others.append(node)
         starts = range(0, len(modules), BLOCK_MODULES)
         self._blocks = [_Block(graph, modules[start : start + BLOCK_MODULES]) for start in starts]
 
@@ -59,7 +67,8 @@ class _Block:
             self._contents = None
             self._modules = []
             self._attributes = []
-            self._pause, self._next_pause = self._next_pause, min(PAUSE_MAX, 4 * self._next_pause or 4)
+            self._pause = self._next_pause
+            self._next_pause = min(PAUSE_MAX, 4 * self._next_pause or 4)
         if self._pause:
             self._pause -= 1
         else:
@@ -86,11 +95,8 @@ class _Block:
         if has_tensors or not isinstance(children, dict):
             return []
         found = [vars(module), children, unsaved]
-        return (
-            found
-            if all(self._collect(member, found, 0) for member in objects.members_of(module).values())
-            else []
-        )
+        is_complete = all(self._collect(member, found, 0) for member in objects.members_of(module).values())
+        return found if is_complete else []
 
     def _collect(self, value: Any, found: list[Any], nesting: int) -> bool:
         """Add the mutable containers in ``value``. Returns False if it can also change in other ways."""
