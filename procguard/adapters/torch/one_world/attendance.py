@@ -4,6 +4,9 @@ Ending a step is a collective. A rank whose pass is over is *absent*: it request
 wait for its peers in a collective of the script, such as that of DDP's ``join()``. So a peer whose vote is
 late *calls* through the job's store, and a thread of the absent rank answers by discarding the vote. That
 step is skipped, which means that it is not saved.
+
+A *pass* is one iteration over the training loader. The *vote* is the all-reduce in which the ranks decide
+after each step whether to save it. ``EpochLoop`` calls ``leave`` and ``come_back`` around each absence.
 """
 
 from __future__ import annotations
@@ -53,7 +56,10 @@ class _Absence(NamedTuple):
 
 
 class Attendance:
-    """The constructor is a collective call. Errors of the store are ignored, since even passes need none.
+    """One rank's side of the exchange between ranks that still train and ranks that are absent.
+
+    The constructor is a collective call. Errors of the store are ignored, since passes of equal length do not
+    need it.
 
     Attributes:
         has_skipped: whether the ranks have skipped a step since the last one that they ended together.
@@ -71,6 +77,7 @@ class Attendance:
         self._votes = 0
         self._ended_steps = 0
         self._skips_until = -1
+        """Steps up to this one are skipped without a vote, because the peers have already passed them."""
         self._has_begun_pass = False
         self._left_at_step = 0
         self._uneven_epoch: int | None = None
@@ -89,7 +96,7 @@ class Attendance:
             session.skip_step(step)
             return
         session.is_vote_discarded()  # collects the thread's last vote
-        self._votes = self._votes + 1
+        self._votes += 1
         self._uneven_epoch = None
         before = session.step
         # Between two passes, this rank just waits, because its peers may still be in their validation.
@@ -99,9 +106,11 @@ class Attendance:
             else:
                 session.end_step(step, copies_in_background=True)
         self.has_skipped = session.step == before
-        self._ended_steps += not self.has_skipped
+        if not self.has_skipped:
+            self._ended_steps += 1
 
     def _meet_and_end_step(self, step: int) -> None:
+        """Vote first, and end the step only if no rank is absent."""
         self._session.vote(step)
         if self._session.is_vote_discarded():
             self._session.skip_step(step)
@@ -190,6 +199,7 @@ class Attendance:
                 self._is_back.set()
 
     def _answer(self, store: dist.Store, is_back: threading.Event) -> None:
+        """Poll the store for calls, ever less often, until this rank is back. Runs on its own thread."""
         is_back.wait(POLL.total_seconds())
         since = time.monotonic()
         with suppress(RuntimeError, ReplicaGroupLost):  # the training thread finds a failed peer itself

@@ -1,4 +1,8 @@
-"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager."""
+"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager.
+
+This class checks the script's arguments, and describes them as a ``JobState``, which a ``Session`` resumes
+and saves. With ``loader=``, an ``EpochLoop`` ends the steps. Otherwise, the script calls ``end_step``.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -25,7 +29,7 @@ from procguard.adapters.torch.one_world.session import Session, checkpoint_optio
 from procguard.adapters.torch.replicas.gradients.optimizer import Optimizer
 from procguard.adapters.torch.state.declared import UnusedEntries
 from procguard.adapters.torch.state.engines import DeepSpeedState, engine_state, unwrapped
-from procguard.adapters.torch.state.job import JobState, ScriptObjects
+from procguard.adapters.torch.state.job import JobState, Part, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.script import wrappers
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
@@ -110,40 +114,20 @@ class Checkpointer:
                 "snapshot_buffers": snapshot_buffers,
             }
         )
-        loaders = _as_list(loader)
-        model = wrappers.inner_model(model)
-        objects = {
-            name: value
-            for name, value in (state or {}).items()
-            if value is not None and id(value) not in map(id, loaders)
-        }
-        optimizers = [wrappers.inner_optimizer(given) for given in _as_list(optimizer)]
-        is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
-        _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
-        root = nn.Module() if model is None else unwrapped(model)
-        scaler = wrappers.loss_scaler_of(_as_list(optimizer))
-        roots = {"model": root} | ({} if scaler is None else {"loss scaler": scaler})
-        self._forgotten = ForgottenState(root, [model, scaler, *optimizers, *objects.values()])
-        self._loop = loop = (
-            None
-            if loader is None
-            else EpochLoop(root, optimizers, list(objects.values()), model if is_deepspeed else None)
+        given = _unwrap_and_validate(model, optimizer, state, loader)
+        declared = list(given.objects.values())
+        self._forgotten = ForgottenState(
+            given.root, [given.model, given.scaler, *given.optimizers, *declared]
         )
-        entries = UnchangedEntries(root, declared=objects.values())
-        # These scripts choose what to save, and may count on a restart to rebuild the caches of their model.
-        discovered = ScriptObjects(
-            lambda: roots, is_cautious=True, is_restored=restore_attributes, after_load=entries.after_load
-        )
-        parts = loop.parts if loop else {}
-        parts["unused_entries"] = UnusedEntries(state or {})
-        if restore_attributes:
-            parts |= {"unchanged_entries": entries, "guarded_hooks": GuardedHooks(root)}
-        with _keeping_training_mode(root) if loop is None else loop.following(loaders):
-            job = JobState(model, optimizers, discovered, declared=objects, parts=parts)
+        loop = None if loader is None else EpochLoop(given.root, given.optimizers, declared, given.engine)
+        self._loop = loop
+        discovered, parts = _further_state(given, state or {}, loop, restore_attributes=restore_attributes)
+        with _keeping_training_mode(given.root) if loop is None else loop.following(given.loaders):
+            job = JobState(given.model, given.optimizers, discovered, declared=given.objects, parts=parts)
             self._session = Session(
                 options,
                 job,
-                _settings_of(job.model, objects, loaders),
+                _settings_of(job.model, given.objects, given.loaders),
                 needs_every_rank=loop is not None,
                 stop_signals=stop_signals,
                 timeout=timeout,
@@ -252,6 +236,63 @@ class Checkpointer:
             (self._loop or self._session).close_after_error()
 
 
+class _Given(NamedTuple):
+    """The objects that the script has passed, without the wrappers of Accelerate and Fabric."""
+
+    model: nn.Module | None
+    root: nn.Module
+    """The script's own module inside DDP or another wrapper. It is an empty module if there is no model."""
+    engine: nn.Module | None
+    """The model, if it is a DeepSpeed engine."""
+    optimizers: list[Any]
+    scaler: Any
+    """The loss scaler that Accelerate or Fabric has created, or None."""
+    objects: dict[str, Any]
+    """The entries of ``state`` that are neither None nor one of the loaders."""
+    loaders: list[Any]
+
+
+def _unwrap_and_validate(model: Any, optimizer: Any, state: Mapping[str, Any] | None, loader: Any) -> _Given:
+    loaders = _as_list(loader)
+    model = wrappers.inner_model(model)
+    objects = {
+        name: value
+        for name, value in (state or {}).items()
+        if value is not None and id(value) not in map(id, loaders)
+    }
+    optimizers = [wrappers.inner_optimizer(given) for given in _as_list(optimizer)]
+    is_deepspeed = isinstance(engine_state(model, optimizers), DeepSpeedState)
+    _validate(model, [] if is_deepspeed else optimizers, objects, TrainerSettings.read())
+    return _Given(
+        model=model,
+        root=nn.Module() if model is None else unwrapped(model),
+        engine=model if is_deepspeed else None,
+        optimizers=optimizers,
+        scaler=wrappers.loss_scaler_of(_as_list(optimizer)),
+        objects=objects,
+        loaders=loaders,
+    )
+
+
+def _further_state(
+    given: _Given, state: Mapping[str, Any], loop: EpochLoop | None, *, restore_attributes: bool
+) -> tuple[ScriptObjects, dict[str, Part]]:
+    """Return where to look for changed attributes, and the parts that are saved besides the given objects."""
+    roots = {"model": given.root}
+    if given.scaler is not None:
+        roots["loss scaler"] = given.scaler
+    entries = UnchangedEntries(given.root, declared=given.objects.values())
+    # These scripts choose what to save, and may count on a restart to rebuild the caches of their model.
+    discovered = ScriptObjects(
+        lambda: roots, rebuilds_caches=True, is_restored=restore_attributes, after_load=entries.after_load
+    )
+    parts = loop.parts if loop else {}
+    parts["unused_entries"] = UnusedEntries(state)
+    if restore_attributes:
+        parts |= {"unchanged_entries": entries, "guarded_hooks": GuardedHooks(given.root)}
+    return discovered, parts
+
+
 def _as_list(value: Any) -> list[Any]:
     if isinstance(value, (list, tuple)):
         return list(value)
@@ -260,7 +301,10 @@ def _as_list(value: Any) -> list[Any]:
 
 @contextmanager
 def _keeping_training_mode(model: nn.Module) -> Iterator[None]:
-    """A script may evaluate before it saves, and count on its restart to return to training mode."""
+    """Undo the block's switch of the model to evaluation mode, if it makes one.
+
+    A script may evaluate before it saves, and count on its restart to return to training mode.
+    """
     modes = {module: module.training for module in model.modules()}
     yield
     if modes[model] and not model.training:
@@ -269,6 +313,7 @@ def _keeping_training_mode(model: nn.Module) -> Iterator[None]:
 
 
 def _settings_of(model: ModelState, objects: dict[str, Any], loaders: list[Any]) -> ScriptSettings:
+    """Record the script's initial settings, so that a resume can report edits."""
     settings = ScriptSettings()
     settings.add_training(model.model, model.optimizer)
     for name, value in objects.items():

@@ -1,4 +1,9 @@
-"""Ends a warm attempt that differs from the first attempt, before it has saved anything."""
+"""Ends a warm attempt that differs from the first attempt, before it has saved anything.
+
+A *warm* attempt runs in workers that the launcher has prepared ahead of the restart, and a *cold* attempt in
+new processes. Preparing a worker can change what a script computes. ``ResumeCheck`` detects that when the
+restarted job repeats a step, and calls this module.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,10 @@ TRIAL_MODULE = "_procguard_hook.trial"
 def exit_if_warm_start_differs(
     ranks: RankGroup, by_rank: Sequence[Comparison], *, step_differs: bool
 ) -> None:
-    """Call on all ranks at the end of the repeated step. The launcher then retries the attempt cold."""
+    """Exit on all ranks if any warm worker has found a difference.
+
+    Call on all ranks at the end of the repeated step. The launcher then retries the attempt cold.
+    """
     # The report excuses a difference that the fault may have caused. So may the warm start.
     step_differs |= any(
         name in comparison.uncertain for comparison in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS)

@@ -2,6 +2,9 @@
 
 After early stopping, neither a restart nor the relaunch of an interrupted job may train again. But once the
 script has run to its end, a new launch continues, as it must after a limit on the time of each launch.
+
+A *launch* is one run of ``procguard-run``, with all of its restarts. ``EpochLoop`` saves which process has
+left the loop. A file in the checkpoint directory records that the script has then run to its end.
 """
 
 from __future__ import annotations
@@ -35,14 +38,15 @@ def record_end_at_exit(storage: Storage, step: int) -> None:
                 if storage.names():  # a script may delete its checkpoint directory
                     storage.put(ENDED_FILE, str(step).encode())
 
-    if owner[0]:
+    launch, _ = owner
+    if launch:
         atexit.register(record)
 
 
 def was_interrupted(left_by: Process, storage: Storage, step: int) -> bool:
     """Return whether the rest of the script has yet to run, after a process has left the loop at ``step``."""
-    (launch, pid) = left_by
-    (own_launch, own_pid) = this_process()
+    launch, pid = left_by
+    own_launch, own_pid = this_process()
     if not (launch and own_launch):
         return False
     if launch == own_launch:

@@ -1,4 +1,12 @@
-"""Follows the fit loop of a Lightning ``Trainer``, from either of its two packages."""
+"""Follows the fit loop of a Lightning ``Trainer``, from either of its two packages.
+
+``auto_prepare`` calls ``follow`` for each ``fit``. ``_Loop`` then wraps methods of that Trainer's loops, and
+each wrapper gets the ``original`` method as its first argument. A step ends, and may be saved, just before
+the next step's first batch is fetched.
+
+A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` recreates the loaders and
+repeats the epoch's hooks, and ``_begin_batches`` returns the loaders to the saved batch.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +62,7 @@ _log.addFilter(once_per_console)
 
 
 def is_training(trainer: Any, *_: Any, **__: Any) -> bool:
-    """A ``ProcGuardStrategy`` saves its own training."""
+    """Return whether this run is a training to follow. A ``ProcGuardStrategy`` saves its own training."""
     own = getattr(sys.modules.get("procguard.adapters.lightning.strategy"), "ProcGuardStrategy", ())
     return trainer.state.fn == "fit" and not trainer.fast_dev_run and not isinstance(trainer.strategy, own)
 
@@ -109,7 +117,7 @@ class LoopRecord(_LaterFields):
     loaders_created: tuple[int, Any]
     """The epoch in which the script created its loaders, and the RNG state at that time."""
     numbers_before_loaders: list[dict[str, Any]]
-    """Those of the module and the data module at that time. ``train_dataloader`` may count its calls."""
+    """The numeric attributes of the module and the data module at that time, which may count the calls."""
     skipped: int
     """The batches of this epoch that ``ckpt_path`` has left out."""
     position: PositionRecord | None
@@ -134,7 +142,7 @@ class _Loop:
         self._training = training
         self._patches = patches
         self._fit = trainer.fit_loop
-        self._epochs = trainer.fit_loop.epoch_loop
+        self._epoch_loop = trainer.fit_loop.epoch_loop
         self._position = DataPosition(report_progress)
         self._creation = Creation(epoch=0, rng=None, numbers=[])
         self._validation_creation: Creation | None = None
@@ -151,22 +159,23 @@ class _Loop:
         patches = self._patches
         wrap(patches, self._fit, "on_run_start", self._begin_training)
         wrap(patches, self._fit, "on_advance_start", self._begin_epoch)
-        wrap(patches, self._epochs, "on_run_start", self._begin_batches)
-        wrap(patches, self._epochs, "advance", self._advance)
+        wrap(patches, self._epoch_loop, "on_run_start", self._begin_batches)
+        wrap(patches, self._epoch_loop, "advance", self._advance)
         wrap(patches, self._trainer._logger_connector, "on_batch_start", self._begin_batch)
         wrap(
             patches,
-            self._epochs._results,
+            self._epoch_loop._results,
             "update_metrics",
             torch.compiler.disable(self._sums.update_metrics),
         )
         wrap(patches, self._fit, "on_advance_end", self._sums.end_epoch)
         wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
-        wrap(patches, self._epochs.val_loop, "_evaluation_step", with_progress)
+        wrap(patches, self._epoch_loop.val_loop, "_evaluation_step", with_progress)
         wrap(patches, self._fit, "on_run_end", self._finish)
         return original()
 
     def _setup_data(self, original: Method) -> None:
+        """Record the state from which the training loaders are created, and track their first ``iter``."""
         if self._fit._combined_loader is not None and not self._fit._should_reload_train_dl:
             original()
             return
@@ -178,7 +187,7 @@ class _Loop:
 
     def _before_first_iter(self, rest_of_setup: ExitStack, original: Method) -> None:
         layers = self._position.layers
-        self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators()[1])
+        self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators().hidden)
         self._position.follow(self._loaders)
         original()
         self._position.begin_epoch()
@@ -189,7 +198,7 @@ class _Loop:
         return self._position.caveat
 
     def _setup_validation_data(self, original: Method) -> None:
-        validation = self._epochs.val_loop
+        validation = self._epoch_loop.val_loop
         if validation._combined_loader is None or validation._should_reload_val_dl:
             self._validation_creation = creation_now(self._trainer)
         original()
@@ -202,7 +211,7 @@ class _Loop:
         original()
         trainer = self._trainer
         require_hooks(trainer, FETCHER_HOOKS)
-        wrap(self._patches, self._epochs.val_loop, "setup_data", self._setup_validation_data)
+        wrap(self._patches, self._epoch_loop.val_loop, "setup_data", self._setup_validation_data)
         excluded = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
         # LightningCLI's callback holds its parser, which has no training state.
         members = [member for callback in trainer.callbacks for member in vars(callback).values()]
@@ -228,13 +237,13 @@ class _Loop:
                 "directories": directories,
                 "hooks": CheckpointHooks(trainer),
                 "clocks": clocks(trainer),
-                "log_steps": log_steps(self._epochs.val_loop),
+                "log_steps": log_steps(self._epoch_loop.val_loop),
             },
             settings=self._settings.with_data(self._loaders),
             script_model=trainer.lightning_module,
             schedules=self._settings.schedules(),
         )
-        self._total_batches = self._epochs.batch_progress.total.ready
+        self._total_batches = self._epoch_loop.batch_progress.total.ready
         self._skip_lightnings_signal_handlers()
 
     def _skip_lightnings_signal_handlers(self) -> None:
@@ -246,6 +255,7 @@ class _Loop:
                 handlers[number] = connector._original_handlers.get(number)
 
     def _roots(self) -> dict[str, Any]:
+        """Return the objects whose changed attributes are saved, by name."""
         trainer = self._trainer
         callbacks = [
             callback for callback in trainer.callbacks if callback is not trainer.progress_bar_callback
@@ -289,12 +299,10 @@ class _Loop:
         trainer = self._trainer
         self._saved = saved
         self._fit.load_state_dict(saved["progress"])
-        loops = [self._fit, self._epochs]
+        loops = [self._fit, self._epoch_loop]
         # Lightning's own restart would guess which hooks had run. A snapshot is always between two batches.
-        for loop in [
-            *loops,
-            *(member for member in vars(self._epochs).values() if hasattr(member, "restarting")),
-        ]:
+        loops += [member for member in vars(self._epoch_loop).values() if hasattr(member, "restarting")]
+        for loop in loops:
             loop._restarting = False
             if hasattr(loop, "on_iteration_done"):  # since Lightning 2.5, which has further flags
                 loop.on_iteration_done()
@@ -329,24 +337,24 @@ class _Loop:
             create_loaders_again(trainer, self._fit, creation)
         if validation := saved.get("validation_created"):
             trainer.validating = True
-            create_loaders_again(trainer, self._epochs.val_loop, validation)
+            create_loaders_again(trainer, self._epoch_loop.val_loop, validation)
             trainer.training = True
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:
-        is_restarting = self._epochs.restarting or getattr(self._fit, "is_resuming", False)
+        is_restarting = self._epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
         with ExitStack() as stack:
             if self._session.is_resuming:
                 # This keeps Lightning from calling ``iter``, which would take a batch from a generator.
-                stack.enter_context(replaced(vars(self._epochs), {"_restarting": True}))
+                stack.enter_context(replaced(vars(self._epoch_loop), {"_restarting": True}))
             elif self._trainer.current_epoch > 0 and not is_restarting:
                 self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
                 stack.enter_context(self._position.fetching())
             original(fetcher)
-        self._skipped = self._epochs.batch_progress.current.ready
+        self._skipped = self._epoch_loop.batch_progress.current.ready
         if self._session.is_resuming:
             with self._session.returning():
                 self._return_to_position(fetcher)
-            self._total_batches = self._epochs.batch_progress.total.ready
+            self._total_batches = self._epoch_loop.batch_progress.total.ready
 
     def _return_to_position(self, fetcher: Any) -> None:
         trainer = self._trainer
@@ -367,7 +375,8 @@ class _Loop:
             batches -= batches % trainer.accumulate_grad_batches
             position = for_other_ranks(position, batches)
             self._skipped = 0
-            vars(current := self._epochs.batch_progress.current).update(dict.fromkeys(vars(current), batches))
+            current = self._epoch_loop.batch_progress.current
+            vars(current).update(dict.fromkeys(vars(current), batches))
 
         def fetches() -> Iterator[Any]:
             return iter(lambda: next(getattr(fetcher, "iterator_wrapper", fetcher)), None)
@@ -382,27 +391,28 @@ class _Loop:
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
 
     def _advance(self, original: Method, fetcher: Any) -> None:
+        """Run one batch. First end the previous step, unless its gradients are still accumulating."""
         trainer = self._trainer
         engine = self._trainer.strategy.model
         if trainer.strategy.handles_gradient_accumulation and hasattr(engine, "micro_steps"):
             is_accumulating = engine.micro_steps % engine.gradient_accumulation_steps()
         else:
-            is_accumulating = self._epochs.batch_progress.current.ready % trainer.accumulate_grad_batches
+            is_accumulating = self._epoch_loop.batch_progress.current.ready % trainer.accumulate_grad_batches
         # A loop that ``ckpt_path`` has restarted may still owe a validation.
-        if not (is_accumulating or self._epochs.restarting or fetcher.done):
+        if not (is_accumulating or self._epoch_loop.restarting or fetcher.done):
             self._end_step()
         with ExitStack() as patches:
             wrap(patches, fetcher, "_start_profiler", self._before_fetch)
             wrap(patches, fetcher, "_stop_profiler", self._after_fetch)
-            self._listening = patches.enter_context(ExitStack())
+            self._open_fetch = patches.enter_context(ExitStack())
             original(fetcher)
 
     def _before_fetch(self, original: Method) -> None:
         original()
-        self._listening.enter_context(self._position.fetching())
+        self._open_fetch.enter_context(self._position.fetching())
 
     def _after_fetch(self, original: Method) -> None:
-        self._listening.close()
+        self._open_fetch.close()
         original()
 
     def _begin_batch(self, original: Method, batch: Any, *args: Any, **kwargs: Any) -> None:
@@ -416,7 +426,7 @@ class _Loop:
             self._session.update_began(self._trainer.global_step + 1)
 
     def _end_step(self) -> None:
-        if (total := self._epochs.batch_progress.total.ready) != self._total_batches:
+        if (total := self._epoch_loop.batch_progress.total.ready) != self._total_batches:
             self._total_batches = total
             self._session.step_ended(self._trainer.global_step)
 

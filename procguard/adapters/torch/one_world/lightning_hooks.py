@@ -1,4 +1,13 @@
-"""Saves what a Lightning script adds to its checkpoints in ``on_save_checkpoint``."""
+"""Saves what a Lightning script adds to its checkpoints in ``on_save_checkpoint``.
+
+ProcGuard's snapshots do not use Lightning's checkpoints, so they would lack that state. An *owner* is the
+module, a callback or the precision plugin, if it overrides both this hook and ``on_load_checkpoint``.
+
+To save, this module builds a dictionary like Lightning's checkpoint from the live state, and passes it to
+each owner's save hook. The snapshot already holds the tensors that were in it before, so each of those is
+stored only as its *path* of keys. To load, it builds that dictionary again from the restored state, replaces
+the paths with its values, and passes the result to the load hooks.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +39,9 @@ _log.addFilter(once_per_console)
 
 class HooksRecord(TypedDict):
     checkpoint: Any
-    """The checkpoint as the hooks left it, or None. Values that other parts hold are replaced by paths."""
+    """The checkpoint as the hooks left it, or None. Values that are saved elsewhere are paths."""
     failed: list[str]
+    """The owners whose save hook has raised or has changed the weights, and is no longer called."""
 
 
 class CheckpointHooks:
@@ -51,27 +61,26 @@ class CheckpointHooks:
         self._is_first_call = True
 
     def save(self) -> HooksRecord:
-        hooks = [(name, owner) for name, owner in self._owners() if name not in self._failed]
-        if not hooks:
+        """Call the save hooks, return what they have added, and undo their side effects."""
+        owners = [(name, owner) for name, owner in self._owners() if name not in self._failed]
+        if not owners:
             return HooksRecord(checkpoint=None, failed=self._failed)
-        attributes = AttributeBackup([self._trainer.lightning_module, *(owner for _, owner in hooks)])
-        tensors = self._back_up(is_rare=self._is_first_call)
+        attributes = AttributeBackup([self._trainer.lightning_module, *(owner for _, owner in owners)])
+        tensors = self._back_up_tensors(may_copy_large=self._is_first_call)
         self._is_first_call = False
-        checkpoint = self._checkpoint()
+        checkpoint = self._live_checkpoint()
         originals = dict(_objects_in(checkpoint))  # keeps them alive, so that their IDs stay unique
         paths = {id(original): path for path, original in originals.items()}
-        for name, owner in hooks:
+        for name, owner in owners:
             try:
                 self._call(owner, SAVE, checkpoint)
             except Exception as error:  # noqa: BLE001  # a plain run might never call this hook
                 _log.warning("%s.%s raised %r, so snapshots lack its state", name, SAVE, error)
                 self._failed.append(name)
-        saved = encoded(
-            _mapped(checkpoint, lambda value: {SAME_KEY: paths[id(value)]} if id(value) in paths else value)
-        )
+        saved = encoded(_replace_with_paths(checkpoint, paths))
         attributes.restore()
         if tensors.has_changed():
-            self._stop_calling([name for name, _ in hooks], is_undone=tensors.restore())
+            self._stop_calling([name for name, _ in owners], is_undone=tensors.restore())
             saved = None
         return HooksRecord(checkpoint=saved, failed=self._failed)
 
@@ -85,17 +94,22 @@ class CheckpointHooks:
             "That change was undone" if is_undone else "That change could not be undone",
         )
 
-    def _back_up(self, *, is_rare: bool) -> TensorBackup:
+    def _back_up_tensors(self, *, may_copy_large: bool) -> TensorBackup:
         states = [
             state
             for optimizer in self._trainer.optimizers
             for state in getattr(optimizer, "state", {}).values()
         ]
         leaves = [*local_tensors(self._trainer.strategy.model).values(), *internals.tree_leaves(states)]
-        return TensorBackup([leaf for leaf in leaves if isinstance(leaf, torch.Tensor)], is_rare=is_rare)
+        return TensorBackup(
+            [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)], may_copy_large=may_copy_large
+        )
 
     def layout(self) -> HooksRecord:
-        """The hooks may have side effects, so they run here only if their tensors may be sharded."""
+        """Return a record that shows a resume how the saved tensors are sharded.
+
+        The hooks may have side effects, so they run here only if their tensors may be sharded.
+        """
         if not any(map(is_dtensor, self._trainer.lightning_module.parameters())):
             return HooksRecord(checkpoint=None, failed=[])
         record = self.save()
@@ -103,23 +117,23 @@ class CheckpointHooks:
         return record
 
     def load(self, record: HooksRecord) -> list[str]:
+        """Call the load hooks, and return the names of what could not be restored."""
         lost = [f"{name}.{SAVE}()" for name in record["failed"]]
         if record["checkpoint"] is None:
             return lost
-        live = self._checkpoint()
+        live = self._live_checkpoint()
         originals = dict(_objects_in(live))
         saved = decoded(record["checkpoint"], live, lost, f"{SAVE}()")
-        checkpoint = _mapped(
-            saved, lambda value: originals.get(value[SAME_KEY]) if _is_path(value) else value
-        )
+        checkpoint = _resolve_paths(saved, originals)
         module = self._trainer.lightning_module
         owners = dict(self._owners())
         attributes = AttributeBackup([module, *owners.values()])
-        tensors = self._back_up(is_rare=True)
-        for name, owner in sorted(owners.items(), key=lambda item: item[1] is not module):  # as in Lightning
+        tensors = self._back_up_tensors(may_copy_large=True)
+        module_first = sorted(owners, key=lambda name: owners[name] is not module)  # as in Lightning
+        for name in module_first:
             if name not in record["failed"]:
                 try:
-                    self._call(owner, LOAD, checkpoint)
+                    self._call(owners[name], LOAD, checkpoint)
                 except Exception as error:  # noqa: BLE001  # such as a hook that is new since the snapshot
                     lost.append(f"{name} ({LOAD} raised {error!r:.200})")
         # The job continues as if it had never stopped, and other parts have restored these exactly.
@@ -129,6 +143,7 @@ class CheckpointHooks:
         return lost
 
     def _owners(self) -> Iterator[tuple[str, Any]]:
+        """Yield the name and the object of everything that overrides both hooks."""
         trainer = self._trainer
         package = self._package
         module = trainer.lightning_module
@@ -142,11 +157,16 @@ class CheckpointHooks:
             yield type(module).__name__, module
 
     def _call(self, owner: Any, hook: str, checkpoint: dict[str, Any]) -> None:
-        is_callback = isinstance(owner, self._package.Callback)
-        getattr(owner, hook)(*(self._trainer, self._trainer.lightning_module) * is_callback, checkpoint)
+        if isinstance(owner, self._package.Callback):
+            getattr(owner, hook)(self._trainer, self._trainer.lightning_module, checkpoint)
+        else:
+            getattr(owner, hook)(checkpoint)
 
-    def _checkpoint(self) -> dict[str, Any]:
-        """Lightning's own would gather sharded state, and call every save hook."""
+    def _live_checkpoint(self) -> dict[str, Any]:
+        """Return a dictionary like Lightning's checkpoint, without copying tensors.
+
+        Lightning's own function would gather sharded state, and call every save hook.
+        """
         trainer = self._trainer
         module = trainer.lightning_module
         loops = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
@@ -187,11 +207,22 @@ def _has_both_hooks(value: Any, base: type) -> bool:
     return all(getattr(type(value), name) is not getattr(base, name) for name in (SAVE, LOAD))
 
 
+def _replace_with_paths(checkpoint: Any, paths: dict[int, str]) -> Any:
+    """Return a copy in which each value whose ID is in ``paths`` is replaced by its path."""
+    return _mapped(checkpoint, lambda value: {SAME_KEY: paths[id(value)]} if id(value) in paths else value)
+
+
+def _resolve_paths(saved: Any, originals: dict[str, Any]) -> Any:
+    """Undo ``_replace_with_paths``, given the live values by their paths."""
+    return _mapped(saved, lambda value: originals.get(value[SAME_KEY]) if _is_path(value) else value)
+
+
 def _is_path(value: Any) -> bool:
     return type(value) is dict and SAME_KEY in value
 
 
 def _objects_in(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the path and the value of each leaf that is not a scalar."""
     if type(value) in (dict, OrderedDict, list):
         for key, item in enumerate(value) if type(value) is list else value.items():
             yield from _objects_in(item, f"{path}/{key}")

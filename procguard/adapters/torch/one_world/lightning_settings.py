@@ -1,4 +1,8 @@
-"""Records the settings of a Lightning script, each just before ``ckpt_path`` would overwrite it."""
+"""Records the settings of a Lightning script, each just before ``ckpt_path`` would overwrite it.
+
+A resume compares them with the saved job's settings, and reports the edits. What Lightning loads from its own
+checkpoint is not an edit.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,10 @@ class LightningSettings:
         return original(*args, **kwargs)
 
     def _restore_training(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Lightning's Tuner also calls this, with its own optimizers, so the last call counts."""
+        """Record the settings of the optimizers, the schedulers and the Trainer.
+
+        Lightning's Tuner also calls this, with its own optimizers, so the last call counts.
+        """
         trainer = self._trainer
         self._settings = TrainerScriptSettings(LIGHTNING_TERMS, trainer.world_size, self._model)
         self._settings.add_optimization(trainer.optimizers, self._schedulers)
@@ -40,6 +47,7 @@ class LightningSettings:
         return [config.scheduler for config in self._trainer.lr_scheduler_configs]
 
     def with_data(self, loaders: Sequence[Any]) -> TrainerScriptSettings:
+        """Add the settings of the training loaders, and return all settings."""
         if self._trainer.current_epoch:  # after ``ckpt_path``, the script may choose other data
             return self._settings
         for index, loader in enumerate(loaders):
@@ -63,5 +71,8 @@ class LightningSettings:
 
 
 def _script_sampler(loader: DataLoader[Any]) -> Any:
-    """With several ranks, Lightning wraps a custom sampler in a dataset of its own sampler."""
+    """Return the sampler that the script has given to a loader.
+
+    With several ranks, Lightning wraps a custom sampler in a dataset of its own sampler.
+    """
     return getattr(getattr(loader.sampler, "dataset", None), "_sampler", loader.sampler)

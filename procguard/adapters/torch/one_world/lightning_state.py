@@ -1,4 +1,8 @@
-"""The state of Lightning's loops that its own checkpoints lack."""
+"""The state of Lightning's loops that its own checkpoints lack.
+
+``one_world.lightning`` saves each piece with the job: logging counters, clocks, uncleared gradients, the
+inputs from which the loaders were created, and the running sums of logged metrics.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from procguard.adapters.torch.state.side_effects import AttributeBackup
 
 
 def log_steps(validation: Any) -> Registered:
-    """Lightning's own checkpoint lacks the step at which a validation logs with ``on_step=True``."""
+    """Save the step at which a validation logs with ``on_step=True``."""
 
     def counts() -> dict[int, int]:
         return getattr(validation, "_seen_batches_per_dataloader", {})
@@ -80,7 +84,7 @@ class Creation(TypedDict):
     epoch: int
     rng: Any
     numbers: list[dict[str, Any]]
-    """Those of the module and the data module, which may count the calls."""
+    """The numeric attributes of the module and the data module, which may count the calls."""
 
 
 def creation_now(trainer: Any) -> Creation:

@@ -1,4 +1,8 @@
-"""``trainer.manager`` under ``--auto-prepare`` without replicas, where no ``Manager`` runs the steps."""
+"""``trainer.manager`` under ``--auto-prepare`` without replicas, where no ``Manager`` runs the steps.
+
+A script or callback that was written for replicas can then run unchanged in *one world*: a job with a single
+process group, which restarts as a whole.
+"""
 
 from __future__ import annotations
 

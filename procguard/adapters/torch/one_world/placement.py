@@ -1,4 +1,8 @@
-"""Has all ranks agree on the directory of a trainer's call, once its settings are known."""
+"""Has all ranks agree on the directory of a trainer's call, once its settings are known.
+
+A script may call a trainer several times, and each such *training* has a numbered directory. Rank 0 looks up
+the training's *identity* (its settings) in the catalog of stored trainings, and shares the result.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ SUPERSEDED_MAX = 8
 
 
 class Placement:
-    """The constructor is a collective call, and sets the ``number`` of ``training``."""
+    """The choice of one training's directory.
+
+    The constructor is a collective call, and sets the ``number`` of ``training``.
+    """
 
     def __init__(
         self, training: Training, settings: TrainerScriptSettings, model: nn.Module, ranks: RankGroup
@@ -60,7 +67,10 @@ class Placement:
         announce_directory(training.directory, superseded)
 
     def record(self, session: Session) -> None:
-        """Call once ``session`` has claimed the directory. A job that it rejects must change nothing."""
+        """Store the training's identity in the catalog.
+
+        Call once ``session`` has claimed the directory. A job that it rejects must change nothing.
+        """
         training = self._training
         training.owns_state = session.is_resuming and self._place.is_exact
         if self._place.warning:

@@ -1,4 +1,10 @@
-"""Records the step after each snapshot, and compares it with its repeat after a restart."""
+"""Records the step after each snapshot, and compares it with its repeat after a restart.
+
+The record is a *fingerprint*: samples of the step's batches, gradients and weights, which are stored with the
+snapshot. A resume from that snapshot trains the same step again. If the fingerprints differ, some state may
+not have been restored, and the user is warned. A *warm* attempt, whose workers were prepared ahead of the
+restart, is retried in new processes instead.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +58,10 @@ class ResumeCheck:
         findings.take_data_comparison()  # drops that of an earlier training
 
     def resumed(self, resumed: Resumed, *, was_faulty: bool = False) -> None:
-        """Call when the script is about to continue. With ``was_faulty``, the next step may differ."""
+        """Load the first attempt's fingerprint, and begin to record the repeated step.
+
+        Call when the script is about to continue. With ``was_faulty``, the next step may differ.
+        """
         part = resumed.reader.part
         is_own = (part.rank, part.ranks) == (self._ranks.rank, self._ranks.size)
         first_attempt = decode(self._stored(resumed), part.snapshot) if is_own and not was_faulty else None
@@ -74,7 +83,10 @@ class ResumeCheck:
             self._report(resume, self._recorder)
 
     def step_ended(self) -> None:
-        """Call on all ranks, after ``Snapshotter.step_ended``."""
+        """Finish the current fingerprint, and begin another if this step was saved.
+
+        Call on all ranks, after ``Snapshotter.step_ended``.
+        """
         if (recorder := self._recorder) is not None:
             recorder.step_ended()
             if recorder.is_done:

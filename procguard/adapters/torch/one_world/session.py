@@ -1,4 +1,9 @@
-"""``Session``: resumes one ``JobState``, and saves it until training ends or is told to stop."""
+"""``Session``: resumes one ``JobState``, and saves it until training ends or is told to stop.
+
+``Checkpointer`` and the trainer front ends each use one per training. It connects the ``Snapshotter`` with
+the NaN watch, the resume check, stop signals and Ctrl-C. In each step, the ranks *vote*: an all-reduce of a
+few flags decides whether they all save or stop.
+"""
 
 from __future__ import annotations
 
@@ -69,10 +74,12 @@ def world_ranks() -> RankGroup:
 
 
 class Session:
-    """The constructor loads the newest state, and is a collective call. ``finish_resume`` completes that.
+    """One rank's snapshots and checkpoints, from the resume to the end of a training.
+
+    The constructor loads the newest state, and is a collective call. ``finish_resume`` completes that.
 
     Args:
-        earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
+        earlier_steps: the steps of the script's earlier trainings. The launcher needs a rising step.
         needs_every_rank, overhead: see ``Snapshotter``.
         stop_signals, timeout: see ``Checkpointer``.
 
@@ -185,7 +192,9 @@ class Session:
         self._check.batch_fetched(batch)
 
     def vote(self, step: int) -> None:
-        """Call on all ranks before the optimizer step that completes ``step``, if that is known.
+        """Start the vote on ``step``, unless one is in progress.
+
+        Call on all ranks before the optimizer step that completes ``step``, if that is known.
 
         The ranks' vote then overlaps with the update. At the end of the step, it would be a barrier.
         """
@@ -206,8 +215,9 @@ class Session:
         self._numbers.step_ended()
         if restarted := self._numbers.take_message():
             self._snapshots.console.show(restarted)
-        self._nan.step_ended(max(self.step + 1, step))
-        report_progress(self._earlier_steps + (step := max(self.step + 1, step)))
+        step = max(self.step + 1, step)
+        self._nan.step_ended(step)
+        report_progress(self._earlier_steps + step)
         self._settings.report()
         self._ctrl_c.step_ended()
         self._updates.is_unsaved = False
@@ -262,7 +272,7 @@ class Session:
 
     @property
     def storage(self) -> Storage:
-        """That of the checkpoint directory."""
+        """The storage of the checkpoint directory."""
         return self._snapshots.directory.storage
 
     def warn(self, topic: str, text: str) -> None:
@@ -279,7 +289,8 @@ class Session:
 
     def close(self) -> None:
         """Write the final checkpoint. See ``Checkpointer.close``."""
-        error, updates = sys.exc_info()[1], self._updates  # a script may call this in a ``finally`` block
+        error = sys.exc_info()[1]  # a script may call this in a ``finally`` block
+        updates = self._updates
         is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
         updates.is_unsaved |= isinstance(error, Exception) and not updates.are_visible
         if isinstance(error, Exception) and not (self._is_closed or updates.is_unsaved):
@@ -308,12 +319,13 @@ class Session:
     def _close(self, *, has_failed: bool, waits: bool = True, is_complete: bool = False) -> None:
         if self._is_closed or os.getpid() != self._pid:
             return
-        self._is_closed, is_updating = True, self._updates.is_unsaved
+        self._is_closed = True
+        is_updating = self._updates.is_unsaved
         set_hang_timeout(self, 0.0)
         self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
         if not has_failed:
             self._settings.report()
-            self._nan.may_save(self.step + is_updating, is_last=True)
+            self._nan.may_save(self.step + 1 if is_updating else self.step, is_last=True)
         elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers
             warn_of_unfinished_step(self.step)
             has_failed = waits = False

@@ -1,4 +1,9 @@
-"""Records the fingerprint of a step, without waiting for a GPU or entering a compiled graph."""
+"""Records the fingerprint of a step, without waiting for a GPU or entering a compiled graph.
+
+A *fingerprint* holds checksums of the step's first batches, and for its first optimizer updates the learning
+rates and a few elements of the weights and gradients. ``ResumeCheck`` compares the fingerprints of a step
+before and after a restart.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,13 @@ class _OpenUpdate(NamedTuple):
     before: Sample
 
 
+class _Pending(NamedTuple):
+    """Samples on their way to the host, and the function that adds their bytes to the fingerprint."""
+
+    add: Callable[..., None]
+    samples: Sequence[Sample]
+
+
 class StepRecorder:
     """Follows one step. A crash can come at any time, so ``store`` receives each addition."""
 
@@ -80,7 +92,7 @@ class StepRecorder:
         self.fingerprint = Fingerprint(snapshot)
         self._store = store
         self._optimizers = optimizers
-        self._pending = deque[tuple[Callable[..., None], Sequence[Sample]]]()
+        self._pending = deque[_Pending]()
         self._batches = self._updates = 0
         self._open: _OpenUpdate | None = None
         self._has_ended = self.has_failed = False
@@ -93,7 +105,7 @@ class StepRecorder:
         if not self._has_ended and self._batches < BATCHES_MAX:
             self._batches += 1
             with self._recording():
-                self._pending.append((self._add_batch, [_sample_of_batch(batch)]))
+                self._pending.append(_Pending(self._add_batch, [_sample_of_batch(batch)]))
 
     def before_update(self, optimizer: Any) -> None:
         if not self._has_ended and self._open is None and self._updates < UPDATES_MAX:
@@ -103,15 +115,19 @@ class StepRecorder:
                 self._open = _OpenUpdate(optimizer, parameters, Sample(parameters, PARAMETER_ELEMENTS))
 
     def after_update(self, optimizer: Any) -> None:
-        """The gradients are read only now, because a closure computes them during ``optimizer.step``."""
+        """Sample the result of the update that ``before_update`` has opened.
+
+        The gradients are read only now, because a closure computes them during ``optimizer.step``.
+        """
         if self._open is None or self._open.optimizer is not optimizer:
             return
-        (_, parameters, before), self._open = self._open, None
+        _, parameters, before = self._open
+        self._open = None
         with self._recording():
             gradients = Sample([parameter.grad for parameter in parameters], PARAMETER_ELEMENTS)
             samples = [_rates([optimizer]), before, gradients, Sample(parameters, PARAMETER_ELEMENTS)]
             index = next((index for index, known in enumerate(self._optimizers) if known is optimizer), -1)
-            self._pending.append((partial(self._add_update, index, _rng_checksum()), samples))
+            self._pending.append(_Pending(partial(self._add_update, index, _rng_checksum()), samples))
 
     def step_ended(self) -> None:
         with self._recording():
@@ -119,7 +135,7 @@ class StepRecorder:
                 self._has_ended = True
                 self._open = None
                 self._pending.append(
-                    (partial(setattr, self.fingerprint, "next_rates"), [_rates(self._optimizers)])
+                    _Pending(partial(setattr, self.fingerprint, "next_rates"), [_rates(self._optimizers)])
                 )
 
     def step_raised(self) -> None:
@@ -135,10 +151,11 @@ class StepRecorder:
 
     @contextmanager
     def _recording(self, *, waits: bool = False) -> Iterator[None]:
+        """Run the block, and store the samples that have arrived. Any error only ends the recording."""
         try:
             yield
             count = len(self._pending)
-            while self._pending and (waits or all(map(Sample.has_arrived, self._pending[0][1]))):
+            while self._pending and (waits or all(map(Sample.has_arrived, self._pending[0].samples))):
                 add, samples = self._pending.popleft()
                 add(*map(Sample.read, samples))
             if len(self._pending) < count:
@@ -215,14 +232,20 @@ def _rates(optimizers: Sequence[Any]) -> Sample:
 
 
 def _rng_checksum() -> int:
-    """Python's generator is left out, because reading it takes as long as all of these."""
+    """Return a checksum of the RNG states of PyTorch and NumPy.
+
+    Python's generator is left out, because reading it takes as long as all of these.
+    """
     states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
     content = b"".join(state.numpy().tobytes() for state in states) + rng.numpy_memory()
     return zlib.crc32(content)
 
 
 def _sample_of_batch(batch: Any) -> Sample:
-    """Text counts only in a batch without tensors. Next to them, it is often a temporary path or an ID."""
+    """Sample the first tensors of a batch.
+
+    Text counts only in a batch without tensors. Next to them, it is often a temporary path or an ID.
+    """
     leaves = list(islice(_leaves(batch, 0), LEAVES_MAX))
     if tensors := [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]:
         return Sample(tensors[:TENSORS], BATCH_ELEMENTS)

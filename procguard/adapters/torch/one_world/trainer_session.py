@@ -1,4 +1,4 @@
-"""What the front ends for Transformers and Lightning share."""
+"""``TrainerSession``, and the helpers with which the Transformers and Lightning front ends wrap a loop."""
 
 from __future__ import annotations
 

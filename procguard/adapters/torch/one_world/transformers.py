@@ -1,4 +1,8 @@
-"""Follows the loop of a Transformers ``Trainer``, or of a subclass, through methods of that one object."""
+"""Follows the loop of a Transformers ``Trainer``, or of a subclass, through methods of that one object.
+
+``auto_prepare`` calls ``follow`` in place of ``train``. This module chooses the ``Loop`` for the installed
+version, which wraps those methods to take snapshots and to resume.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ _log.addFilter(once_per_console)
 def is_training(
     trainer: Any, resume_from_checkpoint: Any = None, trial: Any = None, *_: Any, **__: Any
 ) -> bool:
-    """A search's trials differ after a restart, and a ``ProcGuardTrainer`` saves itself."""
+    """Return whether this call of ``train`` is a training to follow.
+
+    A search's trials differ after a restart, and a ``ProcGuardTrainer`` saves itself.
+    """
     own = getattr(sys.modules.get("procguard.adapters.transformers.trainer"), "ProcGuardTrainer", ())
     return trial is None and not isinstance(trainer, own)
 
@@ -58,7 +65,7 @@ def follow(train: Method, trainer: Any, training: Training | None, *args: Any, *
 
 
 def _loop_class(trainer: Any) -> type[Loop]:
-    """Raises ``UsageError`` if the installed version lacks a hook."""
+    """Return the loop for the installed version. Raises ``UsageError`` if that lacks a hook."""
     package = sys.modules["transformers"]
     kind = SingleFunctionLoop if minor_release(package.__version__) < SPLIT_FROM else SplitLoop
     kind.require_hooks(package, trainer)
@@ -66,7 +73,10 @@ def _loop_class(trainer: Any) -> type[Loop]:
 
 
 def _unless_incomplete(path: Any, output_dir: str) -> Any:
-    """A failure while the Trainer saves leaves a directory that scripts take for their last checkpoint."""
+    """Return ``resume_from_checkpoint``, or None if it names a half-written checkpoint of this Trainer.
+
+    A failure while the Trainer saves leaves a directory that scripts take for their last checkpoint.
+    """
     found = path
     if path is True and os.path.isdir(output_dir):
         found = sys.modules["transformers.trainer"].get_last_checkpoint(output_dir)

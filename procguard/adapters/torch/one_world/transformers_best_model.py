@@ -1,4 +1,8 @@
-"""Gives a finished Transformers training its own best model back, in the restarts after its end."""
+"""Gives a finished Transformers training its own best model back, in the restarts after its end.
+
+A restarted script calls each finished training again, but a later training may have replaced its files in
+``output_dir``. So the best weights are also kept in the training's checkpoint directory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""What all versions of the Transformers loop share: the state, the data position and the end of a step."""
+"""What all versions of the Transformers loop share: the state, the data position and the end of a step.
+
+``Loop`` wraps methods of one Trainer, and each wrapper gets the ``original`` method as its first argument. A
+step ends, and may be saved, just before the Trainer fetches the batches of the next one.
+
+A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` repeats the hooks of the
+interrupted epoch, and its first ``_fetch`` returns the loader to the saved batch.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +118,7 @@ class LoopRecord(_LaterFields):
     """The batches of this epoch that ``resume_from_checkpoint`` has left out."""
     position: PositionRecord
     samples_per_batch: int
-    """Of all ranks together."""
+    """The batch size of all ranks together."""
     finished_at: int | None
     """The ``max_steps`` with which training has finished."""
 
@@ -232,6 +239,7 @@ class Loop:
         return {"callbacks": _exported_state(self._trainer.callback_handler.callbacks), LOOP_PART: self}
 
     def _roots(self) -> dict[str, Any]:
+        """Return the objects whose changed attributes are saved, by name."""
         trainer = self._trainer
         callbacks = named_by_class(trainer.callback_handler.callbacks)
         return {name: callback for name, callback in callbacks.items() if name not in PROGRESS_BARS} | {
@@ -246,7 +254,7 @@ class Loop:
         return int(self._trainer.args.world_size * self._trainer._train_batch_size)
 
     def _samples_per_step(self) -> tuple[int, int]:
-        """Return those of the saved job and of this one."""
+        """Return the global batch size of the saved job, and that of this job."""
         saved = self._saved
         accumulation = self._accumulation
         before = saved["samples_per_batch"] * saved.get("batches_per_step", accumulation)
@@ -267,6 +275,7 @@ class Loop:
         }
 
     def load(self, saved: LoopRecord) -> list[str]:
+        """Take the saved position, and convert it if the batch size or the number of ranks has changed."""
         trainer = self._trainer
         self._saved = saved
         self._has_loaded = True
@@ -286,7 +295,7 @@ class Loop:
         return []
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        """``eval_on_start`` has had its evaluation before the restart."""
+        """Evaluate, except in a resume: ``eval_on_start`` has had its evaluation before the restart."""
         return None if self._session.is_resuming else original(*args, **kwargs)
 
     def _load_rng_state(self, original: Method, path: Any) -> None:
@@ -317,10 +326,14 @@ class Loop:
         is_first = self._epoch == self._first_epoch
         self._loader = loader
         self._epoch_length = epoch_length
-        self._iterator, self._batches, self._skipped = None, 0, self._skipped * is_first
+        self._iterator = None
+        self._batches = 0
+        if not is_first:
+            self._skipped = 0
         if self._session.is_resuming:
             self._batches = self._saved["position"]["batches"]
-            self._ignores_data_skip, args.ignore_data_skip = args.ignore_data_skip, False
+            self._ignores_data_skip = args.ignore_data_skip
+            args.ignore_data_skip = False
         self._position.follow([loader])
         self._position.begin_epoch()
         self._listening.enter_context(self._position.fetching())  # until the loop has called ``iter``
@@ -330,7 +343,7 @@ class Loop:
         if self._session.is_resuming:  # other ranks have no step left in this epoch
             self._return_to_position()
         if not trainer.control.should_training_stop or self._skipped + self._batches >= self._epoch_length:
-            self._epoch = self._epoch + 1
+            self._epoch += 1
             self._batches = 0
             self._skipped = 0
             self._position.begin_epoch()
@@ -342,7 +355,7 @@ class Loop:
         self._end_step()
         batches = self._followed(iterator if self._iterator is None else self._iterator)
         result = original(batches, *args, **kwargs)
-        self._batches = self._batches + len(result[0])
+        self._batches += len(result[0])
         self._has_fetched = True
         for batch in result[0]:
             self._session.batch_fetched(batch)
@@ -381,7 +394,10 @@ class Loop:
             trainer.control = self._deferred_hooks()
 
     def _keep_share_of_training(self, factor: float) -> None:
-        """The number of steps follows from the epochs, so it has changed, and the schedule with it."""
+        """Scale the global step, so that the same share of training is done with a new batch size.
+
+        The number of steps follows from the epochs, so it has changed, and the schedule with it.
+        """
         state = self._trainer.state
         scheduler = self._roots()["scheduler"]
         state.global_step = self._trainer._globalstep_last_logged = int(state.global_step * factor)

@@ -34,6 +34,8 @@ VARIABLES = (
 
 
 class SingleFunctionLoop(Loop):
+    """Completes ``Loop``, which wraps the Trainer's methods to save and resume it, for these releases."""
+
     HOOKS = (*Loop.HOOKS, "callback_handler.on_epoch_end", "_maybe_log_save_evaluate")
 
     def _install(self, patches: ExitStack, trainer: Any) -> None:

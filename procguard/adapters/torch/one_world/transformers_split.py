@@ -1,4 +1,8 @@
-"""The loop of Transformers 5.3 and later, which passes its position from one method to the next."""
+"""The loop of Transformers 5.3 and later, which passes its position from one method to the next.
+
+A resume replaces the arguments of ``_run_epoch``, so that the Trainer counts the trained batches as skipped.
+``_skip_batches`` keeps it from really skipping them, because ``Loop`` returns the loader there.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,8 @@ EPOCH_ARGUMENTS = (
 
 
 class SplitLoop(Loop):
+    """Completes ``Loop``, which wraps the Trainer's methods to save and resume it, for these releases."""
+
     HOOKS = (
         *Loop.HOOKS,
         "_init_training_state",
@@ -63,7 +69,10 @@ class SplitLoop(Loop):
     def _log_save_evaluate(
         self, original: Method, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        """A stream's epoch may end directly after the resume, and its log entry describes the last step."""
+        """Remember the last step's gradient norm and learning rate, and supply them if they are missing.
+
+        A stream's epoch may end directly after the resume, and its log entry describes the last step.
+        """
         if (rate := kwargs.get("learning_rate")) is not None:
             self._last_step.update(epoch=self._epoch, norm=local(grad_norm), rate=rate)
         elif self._last_step.get("epoch") == self._epoch and "learning_rate" in kwargs:

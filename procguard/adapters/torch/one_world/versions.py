@@ -19,7 +19,10 @@ class Versions:
     newest: str
 
     def require(self, package: Any, trainer: Any, hooks: Iterable[str]) -> None:
-        """``hooks`` are paths of attributes, beginning at ``trainer``."""
+        """Raise ``UsageError`` if the package is too old, or if the trainer lacks a hook.
+
+        ``hooks`` are paths of attributes, beginning at ``trainer``.
+        """
         if minor_release(package.__version__) < minor_release(self.oldest):
             raise self.error(package, "it is too old")
         if missing := [f"Trainer.{path}" for path in hooks if not _has(trainer, path)]:

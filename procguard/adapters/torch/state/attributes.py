@@ -2,6 +2,12 @@
 
 An object's ``state_dict()`` is always saved. Discovery is the fallback for everything else. Unchanged
 attributes are left to the restarted script, so that its edits and its own paths and handles stay in force.
+
+*Discovery* works as follows. When training begins, ``ObjectGraph`` names each reachable object by a *path*,
+and each of its *members* (attributes, slots and submodules) gets a *signature* of its value. Each snapshot
+compares the signatures again, and encodes the members that have ever differed. A resume assigns them to the
+objects at the same paths. If two members hold one container or tensor, the first is its *home*, and the other
+is saved as an *alias* of it.
 """
 
 from __future__ import annotations
@@ -11,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from types import FunctionType
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 
@@ -43,7 +49,7 @@ _TOO_LARGE = "too large or unusual"
 
 
 class AttributesRecord(TypedDict):
-    """Each key is the path of an object in the ``ObjectGraph``."""
+    """The saved state of the objects. Each key is the path of an object in the ``ObjectGraph``."""
 
     members: dict[str, dict[str, Any]]
     replaced: dict[str, list[str]]
@@ -56,8 +62,13 @@ def empty_record() -> AttributesRecord:
     return AttributesRecord(members={}, replaced={}, declared={})
 
 
-Place = tuple[str, str]
-"""The path of an object, and the key of one of its members."""
+class Place(NamedTuple):
+    """The path of an object, and the key of one of its members."""
+
+    path: str
+    key: str
+
+
 Selector = Callable[[Node, Any, bool], bool]
 """Selects a member by its owner, its value, and whether it has changed."""
 
@@ -68,6 +79,7 @@ class _Watch:
 
     node: Node
     declares: bool = False
+    """Whether the object declares its own state, as with ``state_dict()``."""
     initial: dict[str, Any] = field(default_factory=dict)
     """Each member's signature when training began."""
     scalars: dict[str, Any] = field(default_factory=dict)
@@ -101,7 +113,7 @@ class Attributes:
     Args:
         saved, excluded, data: see ``ObjectGraph``.
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
-        is_cautious: see ``ObjectDecoder``.
+        rebuilds_caches: see ``ObjectDecoder``.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
 
     Attributes:
@@ -118,11 +130,11 @@ class Attributes:
         excluded: Iterable[Any] = (),
         data: Collection[str] = (),
         always: Iterable[tuple[Any, str]] = (),
-        is_cautious: bool = False,
+        rebuilds_caches: bool = False,
         is_loader: bool = False,
     ) -> None:
         self._roots = roots
-        self._is_cautious = is_cautious
+        self._rebuilds_caches = rebuilds_caches
         self._bare_datasets = {id(root) for root in map(roots().get, data) if _holds_samples(root)}
         """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
         self.failure = ""
@@ -140,7 +152,7 @@ class Attributes:
             watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
             for key, value in members.items():
                 if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
-                    self._homes.setdefault(id(value), (watch.node.path, key))
+                    self._homes.setdefault(id(value), Place(watch.node.path, key))
                 watch.initial[key] = self._signature(watch.node, key, value)
                 watch.identities[key] = id(value)
                 if watch.node.is_data and transforms.holds_transform(value):
@@ -188,6 +200,7 @@ class Attributes:
         return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
 
     def find_changes(self) -> None:
+        """Mark the members whose signature differs from the one at the start of training."""
         paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
         encoder = ObjectEncoder(self.graph)
         for watch, _, members in self._members(self._watches[path] for path in paths):
@@ -228,6 +241,7 @@ class Attributes:
     def _record(
         self, selector: Selector, watches: Iterable[_Watch], *, copies: bool, declared: bool
     ) -> AttributesRecord:
+        """Encode the selected members and, with ``declared``, the results of ``state_dict()``."""
         record = empty_record()
         encoder = ObjectEncoder(self.graph, copies=copies)
         new_homes: dict[int, Place] = {}
@@ -243,7 +257,7 @@ class Attributes:
                 alias = None
                 if not watch.is_original(key, value):
                     record["replaced"].setdefault(path, []).append(key)
-                    alias = self._alias_of(value, (path, key), new_homes) if path != ROOTS else None
+                    alias = self._alias_of(value, Place(path, key), new_homes) if path != ROOTS else None
                 saved[key] = alias or self._encode(encoder, watch, key, value)
             if saved:
                 record["members"][path] = saved
@@ -264,13 +278,13 @@ class Attributes:
         ):
             view = [list(value.shape), list(value.stride()), value.storage_offset()]
             if home := self._first_home(base) or new_homes.get(id(base)):
-                return {TYPE_KEY: "alias", "owner": home[0], "key": home[1], "view": view}
+                return {TYPE_KEY: "alias", "owner": home.path, "key": home.key, "view": view}
         home = self._first_home(value) or new_homes.setdefault(id(value), place)
-        return None if home == place else {TYPE_KEY: "alias", "owner": home[0], "key": home[1]}
+        return None if home == place else {TYPE_KEY: "alias", "owner": home.path, "key": home.key}
 
     def _first_home(self, value: Any) -> Place | None:
         home = self._homes.get(id(value))
-        return home if home and _member(self.graph.object_at(home[0]), home[1], None) is value else None
+        return home if home and _member(self.graph.object_at(home.path), home.key, None) is value else None
 
     def _encode(self, encoder: ObjectEncoder, watch: _Watch, key: str, value: Any) -> Any:
         if type(value) in SCALARS:
@@ -329,7 +343,9 @@ class Attributes:
         """Like ``apply``, but also undo changes to the scalars that were unchanged in ``record``."""
         for watch, owner, members in self._members():
             unsaved = watch.scalars.keys() - record["members"].get(watch.node.path, {}).keys()
-            for key in unsaved & members.keys() if owner is not None else ():
+            if owner is None:
+                continue
+            for key in unsaved & members.keys():
                 if members[key] is not watch.scalars[key] and type(members[key]) is type(watch.scalars[key]):
                     objects.assign(owner, key, watch.scalars[key])
         return self.apply(record)
@@ -355,9 +371,10 @@ class Attributes:
                 if own_numbers.get(path) and self._declares_other(owner, saved):
                     self._take_back_inputs(owner, own_numbers[path])
                     _load_declared(decoder, path, owner, saved)
-        for path, members in record["members"].items() if marks else ():
-            if path in self._watches:
-                self._watches[path].changed.update(members)
+        if marks:
+            for path, members in record["members"].items():
+                if path in self._watches:
+                    self._watches[path].changed.update(members)
         return sorted(set(decoder.lost))
 
     def _take_back_inputs(self, owner: Any, own_numbers: dict[str, Any]) -> None:
@@ -395,7 +412,7 @@ class Attributes:
         return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
 
     def _load_members(self, record: AttributesRecord) -> ObjectDecoder:
-        decoder = ObjectDecoder(self.graph, is_cautious=self._is_cautious)
+        decoder = ObjectDecoder(self.graph, rebuilds_caches=self._rebuilds_caches)
         aliases = []
         for path, members in record["members"].items():
             owner = self._owner_at(path)
@@ -414,14 +431,18 @@ class Attributes:
             try:
                 value = _member(self._owner_at(alias["owner"]), alias["key"])
                 value = value.as_strided(*alias["view"]) if "view" in alias else value
-                if _member(owner := self._owner_at(path), key, None) is not value:
+                owner = self._owner_at(path)
+                if _member(owner, key, None) is not value:
                     objects.assign(owner, key, value)
             except DECODING_ERRORS:
                 decoder.lost.append(join(path, key))
         return decoder
 
     def _owner_at(self, path: str) -> Any:
-        """A record of release 13b36b59 can also name containers, and objects that training has created."""
+        """Return the live object at a path, or None.
+
+        A record of release 13b36b59 can also name containers, and objects that training has created.
+        """
         if (found := self.graph.object_at(path)) is not None:
             return found
         return _follow(dict(self._roots()), path)
@@ -471,7 +492,10 @@ def _numbers_of(owner: Any, keys: Collection[str]) -> dict[str, Any]:
 
 
 def _is_plain(saved: Any) -> bool:
-    """Reading a state with tensors may be slow, or a collective that not all ranks would reach."""
+    """Return whether a saved state has only scalars.
+
+    Reading a state with tensors may be slow, or a collective that not all ranks would reach.
+    """
     return all(type(leaf) in SCALARS for leaf in internals.tree_leaves(saved))
 
 
@@ -485,7 +509,10 @@ def _raises(save: Callable[[], Any]) -> bool:
 
 
 def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[str, Any]) -> None:
-    """The roots are computed, so only their contents can be restored."""
+    """Restore the items of a container, or the roots.
+
+    The roots are computed, so only their contents can be restored.
+    """
     live = _items_of(container)
     keys = {str(key): key for key in live}
     for name, encoded in saved.items():
@@ -503,7 +530,10 @@ def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[s
 
 
 def _differs(watch: _Watch, key: str, saved: Any) -> bool:
-    """A number counts even if this process has seen no change, because a loader's worker may have made it."""
+    """Return whether a captured member may differ from its value in a restarted script.
+
+    A number counts even if this process has seen no change, because a loader's worker may have made it.
+    """
     if type(saved) in (int, float) and saved != watch.scalars.get(key):
         return True
     return key in watch.changed or tag_of(saved) == "rng"

@@ -16,6 +16,8 @@ RESHAPED_KEY = "reshaped_buffers"
 
 
 class BufferShapes:
+    """Finds the buffers whose shapes have changed, and gives a restarted model those shapes."""
+
     def __init__(
         self, model: nn.Module, saved_name: Callable[[str], str], buffers: Mapping[str, torch.Tensor]
     ) -> None:
@@ -24,6 +26,7 @@ class BufferShapes:
         self._initial = _shapes(buffers)
 
     def changed(self, saved_keys: Mapping[str, Any], buffers: Mapping[str, torch.Tensor]) -> list[str]:
+        """Return the names of the changed buffers that are in the state dict, or that no longer exist."""
         now = _shapes(buffers)
         names = {name for name, _ in self._initial.items() ^ now.items()}
         return sorted(name for name in names if name in saved_keys or name not in now)

@@ -3,6 +3,8 @@
 After its first backward pass, or its second with ``static_graph``, DDP sorts the gradients into buckets by
 the order of their arrival. With more than two ranks, a gradient's place in its bucket decides the order of
 its sum, and therefore its last bit. A communication hook such as PowerSGD keeps its state by bucket.
+
+So the order is saved. DDP has no way to set it, so a resume runs a backward pass of zeros in that order.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ class WrapperRecord(TypedDict):
     arrivals: str
     """With ``static_graph``, how often each parameter receives a gradient in one backward pass."""
     broadcasts_buffers: bool
-    """Whether the next forward pass does. It does not after an evaluation or ``no_sync``."""
+    """Whether the next forward pass broadcasts them. It does not after an evaluation or ``no_sync``."""
 
 
 class DdpRecord(TypedDict):
@@ -37,7 +39,10 @@ class DdpRecord(TypedDict):
 
 
 class DdpState:
-    """``parameters_of`` lists a wrapper's parameters for ``save``, if the caller knows them already."""
+    """Saves and restores the bucket order of each DDP wrapper in a model.
+
+    ``parameters_of`` lists a wrapper's parameters for ``save``, if the caller knows them already.
+    """
 
     record_type = DdpRecord
 
@@ -59,7 +64,10 @@ class DdpState:
         return DdpRecord(wrappers=[wrapper.save(self._parameters_of) for wrapper in self._wrappers])
 
     def load(self, record: DdpRecord) -> list[str]:
-        """This is a collective. It runs the hooks of a backward pass, so load everything else afterward."""
+        """Restore the bucket orders.
+
+        This is a collective. It runs the hooks of a backward pass, so load everything else afterward.
+        """
         for wrapper, saved in zip(self._wrappers, record["wrappers"], strict=False):
             wrapper.load(saved)
         return []
@@ -87,7 +95,10 @@ class _Wrapper:
         self._arrivals[id(parameter)] += 1
 
     def _before_forward(self, *_: Any) -> None:
-        """With gradient accumulation, a second pass begins before the first step ends."""
+        """Stop counting arrivals after the first backward pass.
+
+        With gradient accumulation, a second pass begins before the first step ends.
+        """
         if self._arrivals:
             self._stop_counting()
 
@@ -121,7 +132,8 @@ class _Wrapper:
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
         if not (self._has_loaded or ddp.static_graph):
-            self._has_loaded, indices = True, self._order_of_any_rank(indices, len(parameters))
+            self._has_loaded = True
+            indices = self._order_of_any_rank(indices, len(parameters))
         order = [parameters[index] for index in indices]
         if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
             return  # the script has been edited to train other parameters
@@ -135,7 +147,10 @@ class _Wrapper:
             self.step_ended()
 
     def _order_of_any_rank(self, own: list[int], length: int) -> list[int]:
-        """A rank that has sorted its buckets in ``join()``, without a forward pass, has saved no order."""
+        """Return the order that any of the ranks has saved. This is a collective.
+
+        A rank that has sorted its buckets in ``join()``, without a forward pass, has saved no order.
+        """
         indices = torch.tensor(own + [-1] * (length - len(own)), device=self.ddp.device)
         dist.all_reduce(indices, dist.ReduceOp.MAX, self.ddp.process_group)
         return [index for index in indices.tolist() if index >= 0]

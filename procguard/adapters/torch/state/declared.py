@@ -24,7 +24,7 @@ def encoded(save: Callable[[], Any], load: Callable[[Any], object]) -> Declarati
 
 
 def declared_by(value: Any) -> Declaration:
-    """``value`` has ``state_dict`` and ``load_state_dict``."""
+    """Return the functions that save and load an object with ``state_dict`` and ``load_state_dict``."""
     value = engine_state(value, []) or value
     if optimizers.is_sharded(value):
         return Declaration(partial(optimizers.record_of, value), partial(optimizers.load_record, value))

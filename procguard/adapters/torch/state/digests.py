@@ -61,7 +61,10 @@ def _form_text(dtype: torch.dtype, shape: torch.Size) -> str:
 
 @cache
 def _xxhash() -> Any:
-    """XXH3 is faster than a copy. The ``torch`` extra installs it, but PyTorch may come from elsewhere."""
+    """Return the ``xxhash`` module, or None if it is not installed.
+
+    XXH3 is faster than a copy. The ``torch`` extra installs it, but PyTorch may come from elsewhere.
+    """
     try:
         return import_module("xxhash")
     except ImportError:
@@ -69,7 +72,10 @@ def _xxhash() -> Any:
 
 
 def _add_host_tensor(total: Any, tensor: torch.Tensor) -> None:
-    """Reads by address, because creating a view takes longer than hashing a small tensor."""
+    """Add a tensor's bytes to a running hash.
+
+    Reads by address, because creating a view takes longer than hashing a small tensor.
+    """
     if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
         tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
     if tensor.untyped_storage().nbytes() < tensor.nbytes:
@@ -87,7 +93,8 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     batches: dict[object, list[torch.Tensor]] = {}
     sizes = Counter[object]()
     for tensor in tensors:
-        batches.setdefault(kind := (tensor.device, tensor.dtype), []).append(tensor)
+        kind = (tensor.device, tensor.dtype)
+        batches.setdefault(kind, []).append(tensor)
         sizes[kind] += tensor.nbytes
         if sizes[kind] >= JOINED_BYTES_MAX:
             del sizes[kind]

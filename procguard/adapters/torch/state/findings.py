@@ -1,4 +1,8 @@
-"""Passes what a resume's replay has learned about the data to the check that reports it."""
+"""Passes what a resume's replay has learned about the data to the check that reports it.
+
+While ``state.data`` returns the loaders to their position, it compares their batches with saved checksums.
+``ResumeCheck`` includes the result in its line about the resume.
+"""
 
 from __future__ import annotations
 

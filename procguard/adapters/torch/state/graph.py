@@ -2,6 +2,10 @@
 
 A restarted script builds the same objects, so a path identifies an object across processes. The graph keeps
 no object alive that supports weak references, since a script may drop a model to free its memory.
+
+The search is breadth-first, and a path looks like ``trainer.state``. An object that may hold training state
+is *watched*: it gets a ``Node``, and ``Attributes`` saves the changes of its members. Other objects only get
+a name, so that references to them can be saved.
 """
 
 from __future__ import annotations
@@ -97,7 +101,8 @@ class ObjectGraph:
         counts = Counter[str]()
         for instance in excluded:
             if type(instance) not in SCALARS and not any(instance is root for root in roots.values()):
-                counts[name := type(instance).__name__] += 1
+                name = type(instance).__name__
+                counts[name] += 1
                 self._name(f"<{name} {counts[name]}>", instance)
         for path, root in roots.items():
             for own_path, instance in self._objects_in(path, root, ITEMS_MAX):
@@ -144,10 +149,13 @@ class ObjectGraph:
         self.nodes[path] = node
         self.classes[objects.class_name(type(value))] = type(value)
         self._pending.append(node)
-        for name, parameter in value.named_parameters(recurse=False) if is_module else ():
+        if not is_module:
+            return
+        for name, parameter in value.named_parameters(recurse=False):
             if self.path_of(parameter) is None:
                 own_path = self._name(join(path, name), parameter)
-                self.weights += [own_path] if id(value) in self._saved else []
+                if id(value) in self._saved:
+                    self.weights.append(own_path)
 
     def _visit(self, node: Node) -> None:
         owner = node.get()
@@ -186,6 +194,7 @@ def join(path: str, key: str) -> str:
 
 
 def getter_of(value: Any) -> Callable[[], Any]:
+    """Return a weak reference to ``value``, or a function that holds it if that is impossible."""
     try:
         return weakref.ref(value)
     except TypeError:
@@ -193,7 +202,10 @@ def getter_of(value: Any) -> Callable[[], Any]:
 
 
 def is_defined_by_script(owner: Any, key: str) -> bool:
-    """The private attributes of a framework's subclass are mostly those of the framework."""
+    """Return whether an attribute is the script's own, not a library's.
+
+    The private attributes of a framework's subclass are mostly those of the framework.
+    """
     if isinstance(owner, objects.NAMESPACES):
         return True
     if isinstance(owner, nn.Module) and objects.library_of(type(owner)) == "torch":
@@ -222,7 +234,10 @@ def _names_used_by_frameworks(kind: type) -> frozenset[str]:
 
 
 def _may_hide_state(value: Any) -> bool:
-    """A function or a value that can be hashed, such as a date, can only be replaced, which is visible."""
+    """Return whether an object that is not watched could change without being replaced.
+
+    A function or a value that can be hashed, such as a date, can only be replaced, which is visible.
+    """
     kind: Any = type(value)
     if objects.library_of(kind) in _REPORTING_LIBRARIES or kind.__module__.startswith(
         "torch.utils.tensorboard"

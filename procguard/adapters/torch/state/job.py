@@ -1,4 +1,9 @@
-"""``JobState``: the answer to "what is this job's state?", for every front end without replicas."""
+"""``JobState``: the answer to "what is this job's state?", for every front end without replicas.
+
+A ``Session`` calls ``save`` for each snapshot. In a resume, it calls ``read``, ``load`` and, once the loop is
+back at its position, ``finish_loading``. *Declared* objects are those that the script passes by name.
+*Discovery* finds the other attributes that training has changed.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,8 @@ class ScriptObjects:
     excluded: Sequence[Any] = ()
     data: Collection[str] = ()
     always: Sequence[tuple[Any, str]] = ()
-    is_cautious: bool = False
+    rebuilds_caches: bool = False
+    """Whether the script may count on a restart to rebuild its caches. A resume then lists what it sets."""
     is_restored: bool = True
     """If False, a resume leaves the attributes and the ``requires_grad`` flags to the script."""
     after_load: Callable[[], None] = lambda: None
@@ -83,7 +89,7 @@ class JobState:
 
     Args:
         declared: objects with ``state_dict`` and ``load_state_dict``, which are stored under their names.
-        parts: those of the front end, such as its loop's position. They are loaded last.
+        parts: the front end's own state, such as its loop's position. They are loaded last.
 
     Attributes:
         model: the weights and optimizer state whose layout ProcGuard knows. ``Snapshotter`` reads these and
@@ -143,7 +149,10 @@ class JobState:
         return Declaration(variables.save, variables.load)
 
     def _loose_parameters(self, named: list[Any]) -> LooseParameters:
-        """``named`` has the optimizers that train only the model. An engine saves its own master weights."""
+        """Return the part for the trained parameters that no module holds.
+
+        ``named`` has the optimizers that train only the model. An engine saves its own master weights.
+        """
         given = [] if self.engine else [self._module, *self.optimizers, *self.objects.values()]
         return LooseParameters(
             [value for value in given if isinstance(value, nn.Module)],
@@ -156,7 +165,7 @@ class JobState:
         optimizers = self._watched_optimizers()
         roots = {f"state[{name!r}]": unwrapped(module) for name, module in modules.items()}
         roots |= optimizers
-        saved = {module for one in (self._module, *modules.values()) for module in one.modules()}
+        saved = {module for root in (self._module, *modules.values()) for module in root.modules()}
         saved.difference_update(self.model.modules_with_unsaved_buffers())
         return Attributes(
             lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
@@ -164,11 +173,14 @@ class JobState:
             excluded=[*self.optimizers, *self.objects.values(), *objects.excluded],
             data=objects.data,
             always=objects.always,
-            is_cautious=objects.is_cautious,
+            rebuilds_caches=objects.rebuilds_caches,
         )
 
     def _watched_optimizers(self) -> dict[str, Any]:
-        """A script can set attributes on any optimizer. Only an engine's own ones are left to the engine."""
+        """Return the optimizers whose attributes discovery watches, by name.
+
+        A script can set attributes on any optimizer. Only an engine's own ones are left to the engine.
+        """
         stock = [optimizer for optimizer in self.optimizers if library_of(type(optimizer)) == "torch"]
         custom = [] if self.engine else [optimizer for optimizer in self.optimizers if optimizer not in stock]
         watched = {f"optimizer {index}": optimizer for index, optimizer in enumerate([*custom, *stock])}
@@ -297,7 +309,7 @@ class JobState:
             with rng.preserved():
                 self._lost_attributes = self._attributes.apply(record, iterated=True)
             self._script.after_load()
-        if self._script.is_cautious:
+        if self._script.rebuilds_caches:
             self._name_restored(record)
         if lost := [*self._lost_attributes, *self._lost]:
             _log.warning(

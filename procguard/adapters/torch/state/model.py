@@ -129,7 +129,10 @@ class ModelState:
         }
 
     def _read_weights(self) -> dict[str, Any]:
-        """Also updates ``parameters``, after any hooks have run. Those of FSDP2 replace the parameters."""
+        """Return the model's state dict by FQN.
+
+        Also updates ``parameters``, after any hooks have run. Those of FSDP2 replace the parameters.
+        """
         found = self._tree.known_state_dict() if self._weights is None else None
         if found is None:
             found = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
@@ -231,7 +234,12 @@ class ModelState:
         if not changed:
             return ""
         name = min(changed)
-        verb = "added" if name not in before else "removed" if name not in now else "resized"
+        if name not in before:
+            verb = "added"
+        elif name not in now:
+            verb = "removed"
+        else:
+            verb = "resized"
         return f"training has {verb} the parameter {name!r}. Make that change before training starts"
 
     def load_model(self, state: dict[str, Any]) -> None:
@@ -257,7 +265,9 @@ class ModelState:
         ]
 
     def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
-        """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's.
+        """Load optimizer state that is keyed by FQN, after adding the groups that training had added.
+
+        Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's.
 
         ``weights`` has the ``TensorNode`` placeholders of the saved model.
         """
@@ -319,7 +329,10 @@ class ModelState:
 
 
 def _shapes(parameters: dict[str, torch.Tensor]) -> dict[str, torch.Size | None]:
-    """Ignores what ``materialize`` repeats: pruning, and the initialization of lazy modules."""
+    """Return the shape of each parameter by name.
+
+    Ignores what ``materialize`` repeats: pruning, and the initialization of lazy modules.
+    """
     return {
         name.removesuffix(internals.PRUNED_SUFFIXES[0]): None if is_lazy(parameter) else parameter.shape
         for name, parameter in parameters.items()

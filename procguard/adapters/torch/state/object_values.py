@@ -4,6 +4,10 @@
 - A tensor that shares the memory of one of the model's weights does so again after a resume.
 - A later object is saved with its attributes. A restarted script gets a new one, unless it has one already.
 - Anything else, such as an open file, is *omitted*. The decoder names it.
+
+*Discovery* is the search of ``attributes`` for what training has changed. In decoding, ``live`` is the value
+that the restarted script has in the same place. It is reused where possible, because other objects may refer
+to it. *Declared* state is the result of an object's own ``state_dict()``.
 """
 
 from __future__ import annotations
@@ -51,7 +55,10 @@ DECODING_ERRORS = (Unrestorable, AttributeError, LookupError, TypeError, ValueEr
 
 
 def omitted(value: Any) -> dict[str, Any]:
-    """A function or class is described by its name, so that the decoder recognizes it in the live state."""
+    """Return the record of a value that cannot be saved.
+
+    A function or class is described by its name, so that the decoder recognizes it in the live state.
+    """
     name = getattr(value, "__qualname__", "") if callable(value) else ""
     return {TYPE_KEY: "omitted", "class": type(value).__name__, "name": name if type(name) is str else ""}
 
@@ -90,13 +97,14 @@ class ObjectEncoder(Encoder):
         if (path := self._graph.path_of(value)) is not None:
             return {TYPE_KEY: "reference", "path": path}
         if id(value) in self._numbers:
-            return {TYPE_KEY: "same", "number": self._numbers[id(value)][0]}
+            number, _ = self._numbers[id(value)]
+            return {TYPE_KEY: "same", "number": number}
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
         if objects.is_array(value) and value.dtype.kind in "biufcmMSU":
-            return (
-                value if isinstance(value, np.generic) else (np.array if self._copies else np.asarray)(value)
-            )
+            if isinstance(value, np.generic):
+                return value
+            return np.array(value) if self._copies else np.asarray(value)
         if kind is list and len(parents) < self.depth_max and id(value) not in parents and logs.is_log(value):
             return logs.pack(value, lambda item: self.encode(item, (*parents, id(value))))
         if kind is list and len(value) > NUMBERS_FROM and {*map(type, value)} in ({int}, {float}):
@@ -112,7 +120,10 @@ class ObjectEncoder(Encoder):
         return copy.copy(encoded) if encoded is value else encoded
 
     def _key(self, key: Any) -> Any:
-        """A script may index a dictionary by ``id(parameter)``, which differs in the next process."""
+        """Encode a dictionary key.
+
+        A script may index a dictionary by ``id(parameter)``, which differs in the next process.
+        """
         path = self._graph.path_at_address(key)
         return self.encode(key) if path is None else {TYPE_KEY: "address", "path": path}
 
@@ -140,7 +151,7 @@ class ObjectEncoder(Encoder):
 
     @cached_property
     def _unexamined_weights(self) -> dict[torch.Size, list[tuple[str, torch.Tensor]]]:
-        """By shape. Examining all of them takes long, and most attributes have the shape of none."""
+        """The weights by shape. Examining all takes long, and most attributes have the shape of none."""
         found: dict[torch.Size, list[tuple[str, torch.Tensor]]] = {}
         for path in self._graph.weights:
             if (weight := self._graph.object_at(path)) is not None and not is_lazy(weight):
@@ -179,16 +190,17 @@ class ObjectDecoder(Decoder):
     """Decodes the values of one snapshot.
 
     Args:
-        is_cautious: if a member of an object is lost, leave all of its scalars alone, not only its flags.
-            They may describe that member, as the length of a cache does.
+        rebuilds_caches: whether the script may count on a restart to rebuild its caches. If a member of an
+            object is lost, all of its scalars are then left alone, not only its flags. They may describe
+            that member, as the length of a cache does.
 
     Attributes:
         lost: the paths of the values that could not be restored.
     """
 
-    def __init__(self, graph: ObjectGraph, *, is_cautious: bool = False) -> None:
+    def __init__(self, graph: ObjectGraph, *, rebuilds_caches: bool = False) -> None:
         super().__init__()
-        self._is_cautious = is_cautious
+        self._rebuilds_caches = rebuilds_caches
         self.lost: list[str] = []
         self._graph = graph
         self._path = list[str]()
@@ -228,7 +240,7 @@ class ObjectDecoder(Decoder):
         live = objects.members_of(owner) | objects.members_of(owner, with_tensors=True)
         is_complete = True
         # A flag such as ``is_open`` would keep its owner from creating a missing object again.
-        kinds = SCALARS if self._is_cautious else {bool}
+        kinds = SCALARS if self._rebuilds_caches else {bool}
         flags = {key for key, member in saved.items() if type(member) in kinds and key != "training"}
         for key in sorted(saved, key=flags.__contains__):
             if not is_complete and key in flags and live.get(key) is not saved[key]:
@@ -248,7 +260,7 @@ class ObjectDecoder(Decoder):
                     objects.assign(owner, key, value)
             except DECODING_ERRORS as error:
                 self.report(error, join(path, key))
-                is_complete &= live.get(key) is not None and not self._is_cautious
+                is_complete &= live.get(key) is not None and not self._rebuilds_caches
 
     def report(self, error: Exception, path: str) -> None:
         """Name the value at ``path`` as lost, or the item inside it that ``error`` names."""
@@ -334,7 +346,10 @@ class ObjectDecoder(Decoder):
         raise Unrestorable(".".join(self._path))
 
     def _container_like(self, live: Any, saved: Any) -> Any:
-        """Release 13b36b59 did not store the class of a container."""
+        """Decode a container with the class of ``live``.
+
+        Release 13b36b59 did not store the class of a container.
+        """
         value = self.decode(saved, live)
         if type(live) is type(value) or not isinstance(live, type(value)):
             return value
@@ -348,6 +363,7 @@ class ObjectDecoder(Decoder):
         return self._graph.classes.get(saved["class"]) or objects.loaded_class(saved["class"])
 
     def _object(self, saved: dict[str, Any], live: Any) -> Any:
+        """Restore an object that training had created, into ``live`` if possible, or else into a new one."""
         path = ".".join(self._path)
         kind = self._class(saved, live)
         items = None
@@ -416,7 +432,7 @@ def _can_create(kind: type) -> bool:
 
 
 def _create(kind: Any, items: Any) -> Any:
-    """The constructor is skipped, because its effects are among the saved attributes."""
+    """Create an instance. The constructor is skipped, because its effects are among the saved attributes."""
     base: Any = next((base for base in objects.CONTAINER_BASES if issubclass(kind, base)), None)
     if base is None:
         return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)

@@ -1,4 +1,9 @@
-"""Reads and writes the attributes of arbitrary objects, and decides which objects hold training state."""
+"""Reads and writes the attributes of arbitrary objects, and decides which objects hold training state.
+
+An object's *members* are its attributes and slots, and for a module also its submodules and some tensors. A
+*value*, such as a list or a tensor, is saved as a whole, while other objects are searched member by member.
+The *script* is all code that is not in an installed *library*.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,10 @@ def is_value(value: Any) -> bool:
 
 
 def is_array(value: Any) -> bool:
-    """Other subclasses, such as masked arrays, are more than their elements."""
+    """Return whether ``value`` is a plain NumPy array, memory map or scalar.
+
+    Other subclasses, such as masked arrays, are more than their elements.
+    """
     return type(value) in (np.ndarray, np.memmap) or isinstance(value, np.generic)
 
 
@@ -153,7 +161,8 @@ def refilled(live: Any, value: Any) -> Any:
         for key, item in value.items():
             base.__setitem__(live, key, item)
     else:
-        (base.update if base is set else base.extend)(live, value)
+        add_all = base.update if base is set else base.extend
+        add_all(live, value)
     return live
 
 
@@ -216,11 +225,14 @@ def loaded_class(name: str) -> type | None:
 
 def _local_class(name: str) -> type | None:
     """Return the latest class of this name that a function has defined."""
+    if "<locals>" not in name:
+        return None
     pending: list[type] = [object]
     found = None
-    for kind in pending if "<locals>" in name else ():
+    for kind in pending:
         pending += type.__subclasses__(kind)
-        found = kind if f"{vars(kind).get('__module__')}:{kind.__qualname__}" == name else found
+        if f"{vars(kind).get('__module__')}:{kind.__qualname__}" == name:
+            found = kind
     return found
 
 

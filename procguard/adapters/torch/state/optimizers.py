@@ -1,4 +1,8 @@
-"""The optimizers whose state cannot be saved by the names of the model's parameters."""
+"""The optimizers whose state cannot be saved by the names of the model's parameters.
+
+These are sharded or custom optimizers, and those that share a parameter or train one outside the model.
+``JobState`` saves them by their index, separately for each rank.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ class OptimizersRecord(TypedDict):
 
 
 def is_sharded(optimizer: Any) -> bool:
-    """``state_dict`` of a ``ZeroRedundancyOptimizer`` would need a collective and all shards on one rank."""
+    """Return whether this is a ``ZeroRedundancyOptimizer``.
+
+    Its ``state_dict`` would need a collective, and all shards on one rank.
+    """
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
@@ -50,7 +57,7 @@ def divide(model: nn.Module, optimizers: list[Any]) -> tuple[list[Any], OtherOpt
 
 
 class OtherOptimizers:
-    """Each rank saves its own state of these."""
+    """Saves this rank's state of the optimizers that ``divide`` has set apart."""
 
     record_type = OptimizersRecord
 
@@ -74,7 +81,7 @@ class OtherOptimizers:
             if added := optimizer.param_groups[self._initial_groups[index] :]:
                 names = {id(parameter): name for name, parameter in self._model.named_parameters()}
                 record["added"][index] = [
-                    [names.get(id(parameter), "") for parameter in one["params"]] for one in added
+                    [names.get(id(parameter), "") for parameter in group["params"]] for group in added
                 ]
         return record
 
@@ -83,9 +90,8 @@ class OtherOptimizers:
         parameters = dict(self._model.named_parameters())
         for index in sorted(saved.keys() & self._optimizers.keys()):
             optimizer = self._optimizers[index]
-            for names in record["added"].get(index, [])[
-                len(optimizer.param_groups) - self._initial_groups[index] :
-            ]:
+            already_added = len(optimizer.param_groups) - self._initial_groups[index]
+            for names in record["added"].get(index, [])[already_added:]:
                 if all(name in parameters for name in names):
                     optimizer.add_param_group({"params": [parameters[name] for name in names]})
             load_record(optimizer, saved[index])
@@ -114,10 +120,10 @@ class LooseParameters:
             by_optimizer=[
                 [
                     parameter.detach()
-                    for parameter in parameters_of(one)
+                    for parameter in parameters_of(optimizer)
                     if id(parameter) not in held and is_dense(parameter)
                 ]
-                for one in self._optimizers
+                for optimizer in self._optimizers
             ]
         )
 
@@ -135,7 +141,9 @@ class LooseParameters:
 def record_of(optimizer: Any) -> OptimizerRecord:
     if not is_sharded(optimizer):
         return OptimizerRecord(state=to_plain(optimizer.state_dict()), groups=[])
-    groups = [{key: value for key, value in one.items() if key != "params"} for one in optimizer.param_groups]
+    groups = [
+        {key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups
+    ]
     return OptimizerRecord(state=to_plain(optimizer.optim.state_dict()), groups=groups)
 
 

@@ -32,5 +32,6 @@ def prune_like(model: nn.Module, saved: Collection[str], saved_name: Callable[[s
         parameters = internals.own_parameters_of(module)
         names = [name for name in parameters if saved_name(path + name) in places]
         ordered = sorted(names, key=lambda name: places[saved_name(path + name)])
-        for name in ordered if ordered != names else ():
-            parameters[name] = parameters.pop(name)
+        if ordered != names:
+            for name in ordered:
+                parameters[name] = parameters.pop(name)

@@ -24,11 +24,15 @@ GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.G
 
 
 def generator_state() -> dict[str, Any]:
+    """Return the global RNG state of Python, NumPy, PyTorch and the initialized devices."""
     return compact(_state_with(np.random.get_state(legacy=False)))
 
 
 def compact(state: dict[str, Any]) -> dict[str, Any]:
-    """A snapshot copies one array much faster than the 625 numbers of Python's generator."""
+    """Convert Python's part of ``state`` to an array, in place, and return ``state``.
+
+    A snapshot copies one array much faster than the 625 numbers of Python's generator.
+    """
     state["python"]["words"] = np.asarray(state["python"]["words"], dtype=np.int64)
     return state
 
@@ -174,9 +178,8 @@ def restored(saved: dict[str, Any], live: Any) -> Any:
         live = live if isinstance(live, np.random.RandomState) else np.random.RandomState()
         live.set_state(state)
     else:
-        bits = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}[
-            state["bit_generator"]
-        ]
+        classes = {subclass.__name__: subclass for subclass in np.random.BitGenerator.__subclasses__()}
+        bits = classes[state["bit_generator"]]
         fits = isinstance(live, np.random.Generator) and type(live.bit_generator) is bits
         live = live if fits else np.random.Generator(bits())
         live.bit_generator.state = state

@@ -40,7 +40,9 @@ class AttributeBackup:
                     objects.remove(owner, key)
                 elif key not in now or now[key] is not before[key]:
                     objects.assign(owner, key, before[key])
-        for container, items in () if only_scalars else self._items:
+        if only_scalars:
+            return
+        for container, items in self._items:
             current = _items_of(container)
             if len(current) != len(items) or any(map(operator.is_not, current, items)):
                 pairs = zip(items[::2], items[1::2], strict=False)
@@ -51,22 +53,22 @@ class TensorBackup:
     """Detects any change of some tensors, and keeps a copy of them if that is affordable.
 
     Args:
-        is_rare: whether the caller can afford the time to copy a large state, as opposed to hashing it.
+        may_copy_large: whether the caller can afford the time to copy a large state, besides hashing it.
     """
 
-    def __init__(self, tensors: Sequence[torch.Tensor], *, is_rare: bool) -> None:
+    def __init__(self, tensors: Sequence[torch.Tensor], *, may_copy_large: bool) -> None:
         self._tensors = [local(tensor).detach() for tensor in tensors if is_dense(tensor)]
         self._digests = digests(self._tensors)
         size = sum(tensor.nbytes for tensor in self._tensors)
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-        is_affordable = size <= SMALL_BYTES or (is_rare and size * ranks <= spare_bytes(ranks))
+        is_affordable = size <= SMALL_BYTES or (may_copy_large and size * ranks <= spare_bytes(ranks))
         self._copies = [tensor.to("cpu", copy=True) for tensor in self._tensors] if is_affordable else None
 
     def has_changed(self) -> bool:
         return digests(self._tensors) != self._digests
 
     def restore(self) -> bool:
-        """Return False if there is no copy."""
+        """Copy the saved values back. Returns False if there is no copy."""
         for tensor, saved in zip(self._tensors, self._copies or (), strict=False):
             tensor.copy_(saved)
         return self._copies is not None

@@ -1,4 +1,8 @@
-"""Detects whether a value has changed. It reads all of the value, because a sample could miss a change."""
+"""Detects whether a value has changed. It reads all of the value, because a sample could miss a change.
+
+``Attributes`` takes a *signature* of each attribute when training begins, and compares it in each snapshot.
+``is_data`` means that the value belongs to a dataset, for which the size limits are lower.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class TooLarge(Exception):
 
 
 class Identity:
-    """Equal only for the same object."""
+    """A signature that is equal only for the same object."""
 
     def __init__(self, value: Any) -> None:
         self._get: Callable[[], Any] = getter_of(value)
@@ -102,10 +106,10 @@ class _Signer:
         if isinstance(value, torch.Tensor):
             if not (self._is_data or nesting) and value.numel() <= SMALL_NUMEL and is_dense(value):
                 return object()  # saving it costs less than waiting for its device
-            self._read(value.numel() * value.element_size())
+            self._spend_bytes(value.numel() * value.element_size())
             return tensor_signature(value)
         if objects.is_array(value) and not value.dtype.hasobject:
-            self._read(value.nbytes)
+            self._spend_bytes(value.nbytes)
             return (
                 value.shape,
                 value.dtype,
@@ -132,7 +136,7 @@ class _Signer:
             items.append(self._container(objects.members_of(value), nesting + 1))
         return type(value), items
 
-    def _read(self, count: int) -> None:
+    def _spend_bytes(self, count: int) -> None:
         self._bytes_left -= count
         if self._bytes_left < 0:
             raise TooLarge

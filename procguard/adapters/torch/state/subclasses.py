@@ -2,6 +2,8 @@
 
 torchao keeps quantized weights and low-bit optimizer state in such tensors. A saved class is looked up among
 those that the script has loaded, and is never imported.
+
+A *wrapper* is such a tensor. It consists of *inner* tensors, and a *context* of other values.
 """
 
 from __future__ import annotations
@@ -135,7 +137,10 @@ class _ContextDecoder(Decoder):
 
 
 def _place_of(tensor: Any) -> str | None:
-    """The inner tensors do not follow a DTensor's placements, so only the same rank can use them."""
+    """Describe this rank's place in a DTensor's mesh, or return None for another tensor.
+
+    The inner tensors do not follow a DTensor's placements, so only the same rank can use them.
+    """
     if not is_dtensor(tensor):
         return None
     mesh = tensor.device_mesh

@@ -15,7 +15,10 @@ class TrainableRecord(TypedDict):
 
 
 class Trainable:
-    """The other flags are left to the restarted script, which may have been edited."""
+    """Saves the ``requires_grad`` flags that have changed.
+
+    The other flags are left to the restarted script, which may have been edited.
+    """
 
     record_type = TrainableRecord
 

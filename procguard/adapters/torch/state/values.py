@@ -51,7 +51,10 @@ _log.addFilter(once_per_console)
 
 
 def to_plain(value: Any, parents: tuple[int, ...] = ()) -> Any:
-    """Unsupported values, cycles and excessive nesting are left as they are, for serialization to report."""
+    """Convert a value to plain containers and tensors.
+
+    Unsupported values, cycles and excessive nesting are left as they are, for serialization to report.
+    """
     return Encoder().encode(value, parents)
 
 
@@ -62,6 +65,8 @@ def from_plain(state: Any, read_live: Callable[[], Any]) -> Any:
 
 
 class Encoder:
+    """Converts values to their stored form. ``parents`` has the IDs of the enclosing containers."""
+
     depth_max = 64
     unconverted: frozenset[type] = SCALARS | {torch.Tensor}
     """The types that are stored as they are. Checking them first saves a call per value."""
@@ -125,14 +130,17 @@ class Encoder:
 
 
 class Decoder:
-    """``live_state`` is searched for the classes that the saved state names."""
+    """Undoes ``Encoder``. ``live_state`` is searched for the classes that the saved state names."""
 
     def __init__(self, live_state: Any = None) -> None:
         self._live_state = live_state
         self._reported: set[str] = set()
 
     def decode(self, saved: Any, live: Any) -> Any:
-        """``live`` is the script's current value at the same place, or None."""
+        """Return the value that ``saved`` stands for.
+
+        ``live`` is the script's current value at the same place, or None.
+        """
         if type(saved) not in MAPPINGS and type(saved) not in SEQUENCES:
             return saved
         if not (tag := tag_of(saved)):
@@ -181,11 +189,12 @@ class Decoder:
         return self._record(tag, fields, live)
 
     def _record(self, tag: str, fields: dict[str, Any], live: Any) -> Any:
+        """Rebuild a dataclass or named tuple from its decoded fields."""
         attributes = fields.pop(_ATTRIBUTES_KEY, {})
         if _fields(live) is None or _record_tag(type(live)) != tag:
             live = None
         kind = self._classes.get(tag) if live is None else type(live)
-        if kind is None or issubclass(kind, _StandIn):
+        if kind is None or issubclass(kind, _UnknownDataclass):
             self._warn(
                 f"The script's state holds no {tag} yet, so its saved fields are loaded into a stand-in "
                 "without methods. To get the class, start with an instance of it in the state"
@@ -193,7 +202,9 @@ class Decoder:
             name = tag.partition(" ")[2]
             if tag.startswith("namedtuple"):
                 return namedtuple(name, list(fields), rename=True)(*fields.values())
-            return type(name, (_StandIn,), {"procguard_attributes": set(attributes)})(**attributes | fields)
+            return type(name, (_UnknownDataclass,), {"procguard_attributes": set(attributes)})(
+                **attributes | fields
+            )
         names = _field_names(kind)
         if differing := sorted(fields.keys() ^ set(names)):
             self._warn(f"The fields {differing} are only in the saved {tag} or only in the script's")
@@ -239,7 +250,7 @@ class Decoder:
             _log.warning("%s", text)
 
 
-class _StandIn(SimpleNamespace):
+class _UnknownDataclass(SimpleNamespace):
     """Holds the fields of a dataclass that the live state does not reveal."""
 
     procguard_attributes: set[str]
@@ -287,7 +298,10 @@ def _is_plain(value: Any, depth: int = 0) -> bool:
 
 
 def _map(container: Any, convert: Callable[[Any, Any], Any], skipped: frozenset[type]) -> Any:
-    """Return ``container`` itself if no item changes, because a module's state dict has attributes too."""
+    """Return a container with the converted items.
+
+    Return ``container`` itself if no item changes, because a module's state dict has attributes too.
+    """
     is_mapping = isinstance(container, dict)
     changed = {
         key: new
@@ -309,7 +323,7 @@ def _field_names(kind: Any) -> list[str]:
 
 def _fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass or named tuple, or None for any other value."""
-    if isinstance(value, _StandIn):
+    if isinstance(value, _UnknownDataclass):
         return {
             name: member for name, member in vars(value).items() if name not in value.procguard_attributes
         }
@@ -335,7 +349,8 @@ def _defaults(kind: Any) -> dict[str, Any]:
 
 
 def _record_tag(kind: type) -> str:
-    family = (
-        "enum" if issubclass(kind, enum.Enum) else "namedtuple" if issubclass(kind, tuple) else "dataclass"
-    )
-    return f"{family} {kind.__name__}"
+    if issubclass(kind, enum.Enum):
+        return f"enum {kind.__name__}"
+    if issubclass(kind, tuple):
+        return f"namedtuple {kind.__name__}"
+    return f"dataclass {kind.__name__}"

@@ -22,7 +22,10 @@ _log.addFilter(once_per_console)
 
 
 def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) -> None:
-    """``live`` is the model's ``state_dict(keep_vars=True)``, and ``saved`` has the same keys."""
+    """Load ``saved``, and then overwrite in place the entries that the model has rejected.
+
+    ``live`` is the model's ``state_dict(keep_vars=True)``, and ``saved`` has the same keys.
+    """
     if not _accepts_strict(model):
         model.load_state_dict(saved)
         return
@@ -73,7 +76,10 @@ def _accepts_strict(model: nn.Module) -> bool:
 
 
 def _load_quantization_states(model: nn.Module, keys: list[str], saved: dict[str, Any]) -> None:
-    """A 4-bit weight of bitsandbytes saves some of its scales as text, which only its own class can parse."""
+    """Load the quantization state of the weights to which ``keys`` belong.
+
+    A 4-bit weight of bitsandbytes saves some of its scales as text, which only its own class can parse.
+    """
     for name, weight in model.state_dict(keep_vars=True).items():
         state = getattr(weight, "quant_state", None)
         prefix = f"{name}."

@@ -42,7 +42,7 @@ LIGHTNING_ARGUMENTS = (
 
 
 def transformers_arguments(trainer: Any) -> dict[str, Any]:
-    """This includes the arguments of subclasses, such as TRL's, and of PEFT's adapters."""
+    """Return a Trainer's arguments, including those of subclasses, such as TRL's, and of PEFT's adapters."""
     args = trainer.args
     found = {
         name: value for name, value in _without_text(vars(args)).items() if name not in COMPARED_BY_EFFECT

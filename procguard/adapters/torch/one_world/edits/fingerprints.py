@@ -1,4 +1,8 @@
-"""Short descriptions of the model and the data that a script starts with. They read only a small sample."""
+"""Short descriptions of the model and the data that a script starts with. They read only a small sample.
+
+They are saved among the script's settings, so that a resume can tell that the script now loads another base
+model or dataset.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,10 @@ _was_seeded: bool | None = None
 
 
 def note_seed() -> None:
-    """Call before a Trainer is constructed. That of Transformers sets a seed, too late for its model."""
+    """Remember whether the script has seeded PyTorch.
+
+    Call before a Trainer is constructed. The Transformers Trainer sets a seed, too late for its model.
+    """
     global _was_seeded  # noqa: PLW0603  # the RNG state belongs to the process
     if _was_seeded is None:
         _was_seeded = torch.initial_seed() < RANDOM_SEEDS_FROM
@@ -40,7 +47,7 @@ def was_seeded() -> bool:
 
 
 class BaseModel(msgspec.Struct):
-    """The frozen weights of a model, or all of its initial weights if none are frozen."""
+    """Checksums of a model's frozen weights, or of its initial weights if none are frozen."""
 
     name: str
     """The argument of ``from_pretrained``, if there is one."""
@@ -67,7 +74,10 @@ class BaseModel(msgspec.Struct):
         return cls(" and ".join(dict.fromkeys(map(_name_of, pretrained))), bool(frozen), is_seeded, checksums)
 
     def differs_from(self, saved: BaseModel) -> bool:
-        """Neither a new path to the same weights nor a new random initialization is a difference."""
+        """Return whether the script starts from another model than the saved job did.
+
+        Neither a new path to the same weights nor a new random initialization is a difference.
+        """
         is_renamed = self.name != saved.name
         if not (shared := self.checksums.keys() & saved.checksums.keys()):
             return is_renamed
@@ -93,7 +103,10 @@ def _plain_tensors(tensor: Any) -> list[torch.Tensor]:
 
 
 def describe_dataset(dataset: Any) -> str:
-    """Samples are read only where that runs none of the script's code, which could draw random numbers."""
+    """Return a text with the dataset's length and, if possible, a checksum of a few samples.
+
+    Samples are read only where that runs none of the script's code, which could draw random numbers.
+    """
     if issubclass(type(dataset), IterableDataset) or not hasattr(type(dataset), "__len__"):
         return "a stream"
     if type(dataset) is Subset:  # the check of a resume reports other indices
@@ -121,5 +134,6 @@ def is_arrow_dataset(dataset: Any) -> bool:
 
 
 def spread(items: Sequence[Any], limit: int) -> list[Any]:
+    """Return at most ``limit`` evenly spaced items."""
     count = min(limit, len(items))
     return [items[index * len(items) // count] for index in range(count)]

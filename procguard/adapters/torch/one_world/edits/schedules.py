@@ -3,6 +3,9 @@
 Discovery restores only a scheduler's progress. Its arguments would be those of the edited script, and would
 overwrite the restored learning rate after one step. A schedule must fit the length of the training, however.
 So if that has changed, only the base rates are restored.
+
+*Discovery* is ``state.attributes``, which saves the attributes that training changes. A *stock* schedule is
+one that Transformers builds from ``lr_scheduler_type``.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ class SchedulesRecord(TypedDict):
 
 
 class Schedules:
-    """A part of the job's state. ``length`` describes whatever decides the number of steps.
+    """Saves the schedulers' arguments. ``length`` describes whatever decides the number of steps.
 
     Attributes:
         excluded: the objects that discovery must leave to this part.
@@ -66,11 +69,11 @@ class Schedules:
     def load(self, record: SchedulesRecord) -> list[str]:
         saved = record["schedules"]
         lost = []
-        self._has_record = [record["kind"] for record in saved] == [
-            schedule.kind for schedule in self._schedules
-        ]
-        for schedule, own in zip(self._schedules, saved, strict=True) if self._has_record else ():
-            lost += schedule.load(own, has_same_length=record["length"] == self._length)
+        saved_kinds = [entry["kind"] for entry in saved]
+        self._has_record = saved_kinds == [schedule.kind for schedule in self._schedules]
+        if self._has_record:
+            for schedule, entry in zip(self._schedules, saved, strict=True):
+                lost += schedule.load(entry, has_same_length=record["length"] == self._length)
         return lost
 
     def finish_loading(self) -> None:
@@ -117,18 +120,24 @@ class _Schedule:
         return []
 
     def use_base_rates_of_optimizer(self) -> None:
-        """For a checkpoint of an earlier release, or of another scheduler class."""
+        """Take the base rates from the restored optimizer, because the checkpoint has no matching record.
+
+        That is so for a checkpoint of an earlier release, or of another scheduler class.
+        """
         is_unchanged = getattr(self.scheduler, "base_lrs", None) == self._script_rates
         if self._shares_base_rates and is_unchanged and None not in (rates := self._initial_rates()):
             self.scheduler.base_lrs = rates
 
     def update_rates(self) -> None:
-        """The restored rate belongs to the old schedule. It is 0 if a finished training is extended."""
+        """Recompute the current rates if the length of the training has changed the schedule.
+
+        The restored rate belongs to the old schedule. It is 0 if a finished training is extended.
+        """
         scheduler = self.scheduler
         is_absolute = self.is_stock or type(scheduler) is OneCycleLR  # most others scale the previous rate
-        if not (self._is_stretched and is_absolute) or scheduler.last_epoch > getattr(
-            scheduler, "total_steps", inf
-        ):
+        if not (self._is_stretched and is_absolute):
+            return
+        if scheduler.last_epoch > getattr(scheduler, "total_steps", inf):
             return
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # ``get_lr`` expects to be called by ``step``
@@ -149,9 +158,8 @@ def stock_functions(scheduler: Any) -> list[FunctionRecord]:
     """Describe a schedule of Transformers. For any other, return an empty list."""
     records = []
     for lr_lambda in getattr(scheduler, "lr_lambdas", ()):
-        function, keywords = (
-            (lr_lambda.func, lr_lambda.keywords) if isinstance(lr_lambda, partial) else (lr_lambda, {})
-        )
+        function = lr_lambda.func if isinstance(lr_lambda, partial) else lr_lambda
+        keywords = lr_lambda.keywords if isinstance(lr_lambda, partial) else {}
         name = getattr(function, "__name__", "")
         if function is not _stock_function(name) or not is_plain(keywords):
             return []

@@ -1,4 +1,9 @@
-"""Lists what differs from the saved job in one message, in the terms of a Trainer's user."""
+"""Lists what differs from the saved job in one message, in the terms of a Trainer's user.
+
+An edited setting is *applied* if the script's new value is in force after the resume, and *overridden* if the
+checkpoint has replaced it. The same settings, with further *traits* of the model and the data, form the
+*identity* by which ``auto.matching`` tells the trainings of one script apart.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,10 @@ class InitialModel(NamedTuple):
 
 
 class TrainerScriptSettings(ScriptSettings):
-    """Add everything before the framework loads a checkpoint of its own, which is not an edit."""
+    """The initial settings of one call of a Transformers or Lightning trainer.
+
+    Add everything before the framework loads a checkpoint of its own, which is not an edit.
+    """
 
     def __init__(self, terms: Terms, ranks: int, model: InitialModel) -> None:
         super().__init__()

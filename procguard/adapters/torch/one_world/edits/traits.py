@@ -1,4 +1,8 @@
-"""Describes what tells the trials and folds of one script apart, besides the arguments of their trainers."""
+"""Describes what tells the trials and folds of one script apart, besides the arguments of their trainers.
+
+A search or a cross-validation trains several times. These *traits* become part of each training's identity,
+by which a restarted script finds the right checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ def _numbers_in(model: nn.Module) -> Iterator[tuple[str, str]]:
 
 
 def _may_be_a_time(value: float) -> bool:
-    """A recent reading of a clock differs in each process."""
+    """Return whether ``value`` may be a recent reading of a clock, which differs in each process."""
     clocks = time.time(), time.monotonic()
     return isinstance(value, float) and any(max(now / 2, now - CLOCK_AGE_S) < value <= now for now in clocks)
 

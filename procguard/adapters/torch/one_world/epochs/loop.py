@@ -2,6 +2,11 @@
 
 A step ends when the loop requests the first batch after an update. The last step of an epoch therefore
 includes the validation and the top of the next epoch. A resume runs that top again, and undoes its effects.
+
+``ScriptLoaders`` reports the script's requests for batches, and ``Updates`` its optimizer steps.
+``EpochMachine`` keeps the phase and the counters. ``Attendance`` ends each step together with the other
+ranks, whose *passes* (iterations over the loader) may have other lengths. While ``loaders.saved`` is set, a
+resumed script has not yet returned to its saved batch.
 """
 
 from __future__ import annotations
@@ -122,6 +127,7 @@ class EpochLoop:
             self.loaders.add(loader)
 
     def attach(self, session: Session, forgotten: ForgottenState) -> None:
+        """Connect the loop to the session, which has loaded any saved state."""
         if session.is_resuming and self.loaders.saved is None:
             session.close_after_error()
             raise UsageError(
@@ -174,6 +180,7 @@ class EpochLoop:
         return self._run(stop)
 
     def _run(self, stop: int) -> Iterator[int]:
+        """Yield the epochs. If the script closes this generator, tell a ``break`` from an exception."""
         consumer = consumer_code()
         while self._machine.epoch < stop:
             self._begin_epoch()
@@ -200,6 +207,7 @@ class EpochLoop:
         self._finish()
 
     def _begin_epoch(self) -> None:
+        """Record the RNG state and the variables at the top of an epoch, or restore them in a resume."""
         if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
             self.loaders.return_to_position()
         if self.loaders.saved is None:
@@ -248,7 +256,10 @@ class EpochLoop:
         return self._machine.is_step_complete
 
     def report_update(self) -> None:
-        """Where updates are visible, the script's word could only put a snapshot inside an accumulation."""
+        """Count the script's ``end_step()`` as an update, unless an optimizer or engine shows them.
+
+        Where updates are visible, the script's word could only put a snapshot inside an accumulation.
+        """
         if not self._updates.optimizers and self._engine is None:
             self._updated()
 
@@ -312,7 +323,10 @@ class EpochLoop:
         return [vars(scheduler) for scheduler in self._schedulers] + groups
 
     def _stays_out_of_loop(self) -> bool:
-        """Collective, because only the nodes that were not replaced can recognize a restart."""
+        """Return whether the script has left the loop early before, and must not train again.
+
+        Collective, because only the nodes that were not replaced can recognize a restart.
+        """
         if self._left_by is None:
             return False
         was_interrupted = early_exit.was_interrupted(self._left_by, self._session.storage, self._session.step)
@@ -374,6 +388,7 @@ class EpochLoop:
         return self._attendance.has_skipped or self._job_step > self._session.step
 
     def _finish(self) -> None:
+        """End the remaining steps, and write the final checkpoint."""
         self.pass_continues()
         self._stop_training()
         try:

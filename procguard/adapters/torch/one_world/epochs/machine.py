@@ -1,4 +1,8 @@
-"""The phases and counters of a hand-written epoch loop. This module does no I/O."""
+"""The phases and counters of a hand-written epoch loop. This module does no I/O.
+
+``EpochLoop`` reports the events. A step is a batch that is followed by an *update* (an optimizer step). It
+*ends* later, when the ranks decide together whether to save it. A *pass* is one iteration over a loader.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +36,11 @@ class Step(Enum):
 
 
 class EpochMachine:
-    """Each method is an event of the loop.
+    """The state machine of one rank's loop. Each method is an event.
 
     Attributes:
-        steps: those that this rank has trained.
-        missed_steps: those of the job that it has not, because its passes were shorter.
+        steps: the number of steps that this rank has trained.
+        missed_steps: the number of the job's steps that it has not trained, because its passes were shorter.
     """
 
     def __init__(self) -> None:
@@ -95,7 +99,10 @@ class EpochMachine:
         self._leave_batch()
 
     def end_epoch(self) -> None:
-        """An epoch that the script leaves before its first update is repeated by the next launch."""
+        """Advance the epoch.
+
+        An epoch that the script leaves before its first update is repeated by the next launch.
+        """
         if self.phase is Phase.RUNNING or self.has_epoch_trained:
             self.epoch += 1
 

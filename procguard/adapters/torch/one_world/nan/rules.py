@@ -3,6 +3,9 @@
 The script gets a few steps to repair the weights itself. Then the job goes back once, which undoes a
 transient fault. If the NaN returns in the repeated steps, the recovery policy may try another node.
 Otherwise, training continues as it would under torchrun.
+
+To *go back* is to restart from the newest snapshot. ``NanWatch`` reports its findings here, and carries out
+the ``GoBack`` or ``Continue`` that it gets.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ class Continue(NamedTuple):
 
 
 class NanRules:
-    """``step`` is the one that training resumes from, and ``earlier`` the stored incident.
+    """The state machine of one rank's reaction to NaN weights.
+
+    ``step`` is the one that training resumes from, and ``earlier`` the stored incident.
 
     With ``retries``, the job also goes back after a NaN that has returned.
 
@@ -71,7 +76,10 @@ class NanRules:
         return is_waiting
 
     def found_nan(self, step: int, *, has_saved_state: bool, is_sampled: bool) -> GoBack | Continue | None:
-        """With ``is_sampled``, the NaN is so widespread that an earlier attempt would have seen it too."""
+        """Return what to do about NaN weights after ``step``, or None if they are already accepted.
+
+        With ``is_sampled``, the NaN is so widespread that an earlier attempt would have seen it too.
+        """
         if self.accepted is not None:
             return None
         if self.pending is not None:

@@ -26,8 +26,20 @@ class Finding(NamedTuple):
     has_new_infinity: bool
 
 
+class _Sample(NamedTuple):
+    step: int
+    has_nan: torch.Tensor
+    event: Any
+    """The CUDA event after which ``has_nan`` is in host memory, or None on other devices."""
+
+    def has_arrived(self) -> bool:
+        return self.event is None or bool(self.event.query())
+
+
 class WeightScan:
-    """A parameter counts from the first time that all its values are finite, so a mask never does.
+    """Reads or samples the parameters of one rank.
+
+    A parameter counts from the first time that all its values are finite, so a mask never does.
 
     Attributes:
         started_with_nan: whether a parameter was NaN when the scan was created.
@@ -38,7 +50,7 @@ class WeightScan:
         self._finite: set[int] = set()
         self._infinite: set[int] = set()
         self._sampled: list[torch.Tensor] = []
-        self._pending = deque[tuple[int, torch.Tensor, Any]]()
+        self._pending = deque[_Sample]()
         self.started_with_nan = any(map(_has_nan, self._non_finite()))
 
     def read_all(self) -> Finding:
@@ -65,17 +77,19 @@ class WeightScan:
             stream = torch.cuda.current_stream(has_nan.device)
             has_nan = has_nan.to("cpu", non_blocking=True)
             event = stream.record_event()
-        self._pending.append((step, has_nan, event))
+        self._pending.append(_Sample(step, has_nan, event))
 
     def sampled_nan(self) -> int | None:
         """Return the first step with a NaN among the samples that have arrived since the last call."""
         steps = []
-        while self._pending and (self._pending[0][2] is None or self._pending[0][2].query()):
+        while self._pending and self._pending[0].has_arrived():
             step, has_nan, _ = self._pending.popleft()
-            steps += [step] if has_nan else []
+            if has_nan:
+                steps.append(step)
         return min(steps, default=None)
 
     def _non_finite(self) -> list[torch.Tensor]:
+        """Return the parameters with a NaN or an infinity. Remember the others, and choose some to sample."""
         by_device: dict[torch.device, list[torch.Tensor]] = {}
         for parameter in filter(_is_readable, self._parameters()):
             by_device.setdefault(local(parameter).device, []).append(parameter)
@@ -88,7 +102,10 @@ class WeightScan:
                 is_finite = math.isfinite(total) or bool(
                     torch.stack(_values(tensor).aminmax()).isfinite().all()
                 )
-                (finite if is_finite else found).append(tensor)
+                if is_finite:
+                    finite.append(tensor)
+                else:
+                    found.append(tensor)
             self._finite.update(map(id, finite))
             if finite and device.type in ("cpu", "cuda"):
                 self._sampled = finite[:: -math.ceil(len(finite) / SAMPLED_TENSORS)]

@@ -2,12 +2,17 @@
 
 A rank that finds a NaN saves nothing, and stops after a few steps, as if it had crashed. So the check needs
 no collective, and it also works after the last step.
+
+``Session`` calls ``step_ended``, which samples a few weights, and each snapshot calls ``may_save``, which
+reads all. While the job repeats the steps of an earlier NaN, it may also *trace* each rank's own gradients,
+so that the launcher learns on which rank the NaN begins.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -26,8 +31,18 @@ from procguard.system.decoding import resolved
 FILE_BYTES_MAX = 100
 
 
+class _Checked(NamedTuple):
+    """The result of the latest reading of all weights."""
+
+    step: int
+    may_save: bool
+
+
 class NanWatch:
-    """The constructor is a collective call, once the state of ``step`` is loaded."""
+    """Checks one rank's weights, and carries out the decisions of ``NanRules``.
+
+    The constructor is a collective call, once the state of ``step`` is loaded.
+    """
 
     def __init__(self, snapshots: Snapshotter, ranks: RankGroup, state: JobState, step: int) -> None:
         self._snapshots = snapshots
@@ -35,7 +50,7 @@ class NanWatch:
         self._topic = f"NaN {snapshots.directory.path.name}"
         self._has_saved_state = step > 0
         self._scan = WeightScan(self._trained_parameters)
-        self._checked = step, True
+        self._checked = _Checked(step, may_save=True)
         stored = ranks.gather(None if ranks.rank else self._stored())[0]
         earlier = None if stored is None else Incident(*stored)
         retries = snapshots.launcher is not None and snapshots.launcher.retries_nan
@@ -69,27 +84,27 @@ class NanWatch:
                 self.may_save(step, first)
 
     def may_save(self, step: int, first_nan: int | None = None, *, is_last: bool = False) -> bool:
-        """Read all weights. Does not return if the job goes back.
+        """Read all weights, and return whether they may be saved. Does not return if the job goes back.
 
         Returns False while the script may repair a NaN, which it cannot after the last step. Also returns
         False once for a new infinity, which turns into NaN in the next step unless it is a mask.
         """
         is_overdue = is_last and self.rules.pending is not None
-        if (step == self._checked[0] and not is_overdue) or self._has_resumed_with_nan:
-            return self._checked[1]
+        if (step == self._checked.step and not is_overdue) or self._has_resumed_with_nan:
+            return self._checked.may_save
         finding = self._scan.read_all()
-        self._checked = step, finding.has_nan or not finding.has_new_infinity
+        self._checked = _Checked(step, may_save=finding.has_nan or not finding.has_new_infinity)
         if finding.has_nan or finding.has_new_infinity:
             self._report_gradients()
         if finding.has_nan:
             first_nan = first_nan or self._scan.sampled_nan()
             self._found_nan(step, first_nan, is_last=is_last)
-            self._checked = step, self.rules.pending is None
+            self._checked = _Checked(step, may_save=self.rules.pending is None)
         elif not finding.has_new_infinity:
             if self.rules.accepted is not None:  # the script has repaired its weights
                 self._snapshots.console.withdraw(self._topic)
             self.rules.found_finite(step)
-        return self._checked[1]
+        return self._checked.may_save
 
     def close(self) -> None:
         """Call after the final checkpoint. Other ranks may have completed the finite one only since."""
@@ -98,7 +113,10 @@ class NanWatch:
             self._snapshots.console.update(self._topic, self._warning())
 
     def _report_gradients(self) -> None:
-        """Only the first step that spoils the weights is evidence. After it, all gradients are NaN."""
+        """Tell the launcher whether this rank's own gradients were NaN, and stop tracing.
+
+        Only the first step that spoils the weights is evidence. After it, all gradients are NaN.
+        """
         if self._gradients is not None and (launcher := self._snapshots.launcher) is not None:
             is_source = self._has_nan_gradients or self._gradients.take_non_finite()
             launcher.announce_repeated_nan(self._rank, has_nan_gradients=is_source)

@@ -4,4 +4,7 @@
 - ``wrappers``: the objects inside those of Accelerate and Fabric.
 - ``updates``: its optimizer steps, and the gradients that wait for one.
 - ``forgotten``: the warning about what it does not pass.
+- ``numbers``: the message about numbers that a restart has set back, which ``walk`` finds.
+- ``rebuilt``: the state of its modules that a resume must leave to it.
+- ``shared_tensors``: its tensors that share the memory of a weight.
 """

@@ -44,6 +44,8 @@ _log.addFilter(once_per_console)
 
 @dataclass
 class _Suspect:
+    """An unsaved object, which is named in the warning once its fingerprint changes."""
+
     get: Callable[[], Any]
     seed: int | None
     fingerprint: Any
@@ -51,7 +53,10 @@ class _Suspect:
 
 
 class ForgottenState:
-    """``given`` has the objects that are saved. Whatever they hold counts as saved too."""
+    """Watches the script's schedulers, optimizers, modules and generators that are not saved.
+
+    ``given`` has the objects that are saved. Whatever they hold counts as saved too.
+    """
 
     def __init__(self, model: nn.Module, given: list[Any]) -> None:
         self._model = model
@@ -71,7 +76,10 @@ class ForgottenState:
                 self._compare()
 
     def epoch_ended(self) -> None:
-        """An average of the weights may begin in a late epoch, and a teacher may be copied in each."""
+        """Compare the suspects, and schedule another search if one is due.
+
+        An average of the weights may begin in a late epoch, and a teacher may be copied in each.
+        """
         self._epochs += 1
         self._is_search_due |= self._epochs.bit_count() == 1
         with suppress(Exception):  # as in ``step_ended``
@@ -93,7 +101,7 @@ class ForgottenState:
                 self._suspects[name].get = getter_of(value)  # the script may have replaced it
             elif not any(suspect.get() is value for suspect in self._suspects.values()):
                 # An evaluation that seeds its generator leaves it in the same state each time but the first.
-                ignored = int(rng.is_generator(value))
+                ignored = 1 if rng.is_generator(value) else 0
                 self._suspects[name] = _Suspect(
                     getter_of(value), _seed_of(value), _fingerprint(value), ignored
                 )
@@ -103,8 +111,10 @@ class ForgottenState:
         for name, suspect in self._suspects.items():
             if name in self._named or (value := suspect.get()) is None or _seed_of(value) != suspect.seed:
                 continue  # a script may derive a generator's state from a seed, such as the step
-            before, suspect.fingerprint = suspect.fingerprint, _fingerprint(value)
-            suspect.changes_to_ignore -= before != suspect.fingerprint
+            before = suspect.fingerprint
+            suspect.fingerprint = _fingerprint(value)
+            if before != suspect.fingerprint:
+                suspect.changes_to_ignore -= 1
             if suspect.changes_to_ignore < 0:
                 changed.append(name)
         if changed:
@@ -124,7 +134,10 @@ def _script_variables() -> Iterator[tuple[str, Any]]:
 
 
 def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple[str, Any]]:
-    """Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load."""
+    """Yield the path and the value of each object in the script's variables that may be training state.
+
+    Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load.
+    """
     pending = deque((name, value, 0) for name, value in _script_variables() if not name.startswith("__"))
     while pending and len(seen) < SEARCHED_MAX:
         name, value, depth = pending.popleft()
@@ -152,7 +165,10 @@ def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple
 
 
 def _is_training_state(value: Any, shapes: set[torch.Size]) -> bool:
-    """Meters and metrics have a ``state_dict`` too, but do not affect the weights."""
+    """Return whether an object looks like an optimizer, a scheduler, a model or a copy of its weights.
+
+    Meters and metrics have a ``state_dict`` too, but do not affect the weights.
+    """
     if isinstance(value, (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)):
         return True
     if isinstance(value, nn.Module):
@@ -179,7 +195,10 @@ def _seed_of(value: Any) -> int | None:
 
 
 def _fingerprint(value: Any) -> Any:
-    """This calls no ``state_dict``, which may be a collective or have side effects."""
+    """Return a cheap sample of an object's numbers and tensors.
+
+    This calls no ``state_dict``, which may be a collective or have side effects.
+    """
     if rng.is_generator(value):
         return [checksums_of(leaf) for leaf in internals.tree_leaves(rng.state_of(value))]
     tensors = _tensors_of(value)
@@ -216,5 +235,8 @@ def _held_by(given: Iterable[Any]) -> set[int]:
 
 
 def _used_by(function: FunctionType) -> list[Any]:
-    """A script's ``state_dict`` may read global variables, or those of an enclosing function."""
+    """Return the closure cells and the globals that a function refers to.
+
+    A script's ``state_dict`` may read global variables, or those of an enclosing function.
+    """
     return [*(function.__closure__ or ()), *map(function.__globals__.get, function.__code__.co_names)]

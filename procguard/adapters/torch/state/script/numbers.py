@@ -1,4 +1,8 @@
-"""Names the script's numbers that training had changed, and that a restart has set back."""
+"""Names the script's numbers that training had changed, and that a restart has set back.
+
+An example is a local ``best_loss``. Each snapshot holds the initial and the current value of such numbers.
+They are not restored: ``Session`` only prints a line about them after a resume.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,9 @@ _first_values: dict[str, str] = {}
 
 
 class ScriptNumbers:
-    """A number has started over if a resumed process begins with the same value as the earlier one did.
+    """Follows the numbers in the script's variables.
+
+    A number has started over if a resumed process begins with the same value as the earlier one did.
 
     That is never so for a reading of a clock, or for a number whose initial value the user has edited.
     """
@@ -40,7 +46,11 @@ class ScriptNumbers:
             self._begin()
 
     def step_ended(self) -> None:
-        """A loop without batches is first seen inside its body, so drop its periodic values."""
+        """Read the initial values if no batch has done so, and then watch them for a few steps.
+
+        A loop without batches is first seen inside its body. A number that returns to its first value there
+        is periodic, and is dropped.
+        """
         if self._initial is None:
             self._begin()
             self._steps_to_watch = WATCHED_STEPS
@@ -89,7 +99,10 @@ class ScriptNumbers:
 
 
 def _read() -> dict[str, str]:
-    """None counts as a number, because a best score often begins with it. A GPU is never read."""
+    """Return the script's numbers as text, by their labels.
+
+    None counts as a number, because a best score often begins with it. A GPU is never read.
+    """
     numbers = {}
     with suppress(Exception):  # an unusual object must not end a healthy job
         for variable in script_variables(DEPTH_MAX, VARIABLES_MAX, FRAMEWORKS):

@@ -174,7 +174,10 @@ def _flags_of(module: nn.Module) -> dict[str, bool | None]:
 
 
 def _count_hooks(module: nn.Module) -> int:
-    """Include the stock layers below it. The script's other modules answer for their own hooks."""
+    """Count the hooks of a module and of the library layers below it.
+
+    The script's other modules answer for their own hooks.
+    """
     own = [hook for hook in internals.hooks_of(module) if not isinstance(hook, _Check)]
     layers = [child for child in module.children() if library_of(type(child)) is not None]
     return len(own) + sum(map(_count_hooks, layers))

@@ -1,4 +1,4 @@
-"""Notices the updates of a hand-written loop, and saves the gradients that still wait for theirs."""
+"""Detects the optimizer steps of a hand-written loop, and saves the gradients that no step has used yet."""
 
 from __future__ import annotations
 
@@ -57,15 +57,18 @@ class Updates:
             trained = set(map(id, parameters_of(optimizer)))
             self._indices[optimizer] = [
                 index
-                for index, optimizer in enumerate(self.optimizers)
-                if not trained.isdisjoint(map(id, parameters_of(optimizer)))
+                for index, given in enumerate(self.optimizers)
+                if not trained.isdisjoint(map(id, parameters_of(given)))
             ]
         if indices := self._indices[optimizer]:
             self._stepped.update(indices)
             self._on_update()
 
     def save(self) -> GradientsRecord:
-        """One optimizer may accumulate over more batches than another, and an epoch may leave a remainder."""
+        """Return the gradients of the optimizers that have not stepped since the latest batch.
+
+        One optimizer may accumulate over more batches than another, and an epoch may leave a remainder.
+        """
         if not (self._stepped or self._is_between_epochs):  # a resume repeats the batches of this step
             return GradientsRecord(by_optimizer={})
         waiting = [index for index in range(len(self.optimizers)) if index not in self._stepped]
@@ -76,7 +79,9 @@ class Updates:
         return GradientsRecord(by_optimizer=gradients)
 
     def layout(self) -> GradientsRecord:
-        tensors = ([parameter.detach() for parameter in parameters_of(one)] for one in self.optimizers)
+        tensors = (
+            [parameter.detach() for parameter in parameters_of(optimizer)] for optimizer in self.optimizers
+        )
         return GradientsRecord(by_optimizer=dict(enumerate(tensors)))
 
     def load(self, record: GradientsRecord) -> list[str]:

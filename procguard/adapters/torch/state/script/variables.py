@@ -31,6 +31,7 @@ def has_state_dict(value: Any) -> bool:
 
 
 def is_plain(value: Any) -> bool:
+    """Return whether ``value`` is a mutable container, a namespace or an RNG, without ``state_dict``."""
     is_supported = isinstance(value, _MUTABLE) or _is_namespace(value) or rng.is_generator(value)
     return is_supported and not has_state_dict(value)
 
@@ -62,7 +63,10 @@ def _dictionaries_in(values: Iterable[Any]) -> list[dict[Any, Any]]:
 
 
 class Variables:
-    """``others`` are saved elsewhere, so a value that refers to one of them keeps only the reference."""
+    """Saves one plain entry of ``state``, and restores it in place.
+
+    ``others`` are saved elsewhere, so a value that refers to one of them keeps only the reference.
+    """
 
     def __init__(self, name: str, value: Any, others: Sequence[Any]) -> None:
         self._name = f"state[{name!r}]"

@@ -59,6 +59,7 @@ def script_variables(
 
 
 def _roots() -> Iterator[Variable]:
+    """Yield the globals and locals of the script's running functions, outermost first."""
     taken: set[tuple[str, str]] = set()
     files: set[str] = set()
     # A reference to this function's own frame would form a cycle, and keep the script's tensors alive.
@@ -78,7 +79,10 @@ def _roots() -> Iterator[Variable]:
 
 
 def _members(owner: Variable, skipped: Container[str | None]) -> Iterator[Variable]:
-    """Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load."""
+    """Yield the items or attributes of a variable's value.
+
+    Types are tested with ``issubclass``, because ``isinstance`` would make a lazy proxy load.
+    """
     value = owner.value
     kind = type(value)
     members: dict[str, Any] = {}
