@@ -61,6 +61,8 @@ def auto_prepare(**options: Any) -> None:
 
 
 class _Patches:
+    """The patches of the frameworks' ``Trainer`` classes, and the options that they apply."""
+
     def __init__(self) -> None:
         self.options: dict[str, Any] | None = None
         """The patches have no effect while this is None."""
@@ -78,7 +80,7 @@ class _Patches:
             after_import("pytorch_lightning.trainer.trainer", self._patch_pytorch_lightning)
             after_import("optuna.trial", trials.patch)
             patch_trackers()
-            atexit.register(self._warn_if_unused)
+            atexit.register(self._at_exit)
 
     def _patch_transformers(self, module: Any) -> None:
         # Choose the class before any ``__init__`` runs, so that a subclass is constructed as usual.
@@ -155,6 +157,8 @@ class _Patches:
         self._report("")
 
     def _followed(self, original: Any, framework: str) -> Any:
+        """Wrap a trainer's method, so that a job without replicas saves and resumes each training."""
+
         @wraps(original)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_one_world():
@@ -175,7 +179,10 @@ class _Patches:
         return train
 
     def _once_per_directory(self, original: Any, *, can_continue: bool) -> Any:
-        """``can_continue`` means that a second call on the same trainer continues its training."""
+        """Wrap a trainer's method, so that a job with a Manager rejects a second training in its directory.
+
+        ``can_continue`` means that a second call on the same trainer continues its training.
+        """
 
         @wraps(original)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -210,16 +217,17 @@ class _Patches:
         self._follow_lightning(module.Trainer)
 
     def _report(self, change: str) -> None:
+        """Tell the launcher that a trainer was found, and log ``change`` unless it is empty."""
         self._has_found_trainer = True
         if (departure := TrainerSettings.read().departure_file) is not None:
             with suppress(OSError):
                 departure.with_suffix(PREPARED_SUFFIX).touch()
         if change and _is_first_rank():
             has_peers = (TrainerSettings.read().num_replica_groups or 1) > 1
-            scope = ". The script's own collectives cover one replica" * has_peers
+            scope = ". The script's own collectives cover one replica" if has_peers else ""
             _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch%s", change, scope)
 
-    def _warn_if_unused(self) -> None:
+    def _at_exit(self) -> None:
         has_crashed = script_exit.ending() is Ending.FAILURE
         if self.options is not None and not has_crashed:
             tracker_scope.script_ended()
@@ -233,7 +241,10 @@ class _Patches:
 
 
 def _one_world(module: str) -> Any:
-    """These modules import PyTorch, which must wait until the script has imported its framework."""
+    """Import a module of ``one_world``.
+
+    These modules import PyTorch, which must wait until the script has imported its framework.
+    """
     return importlib.import_module(f"procguard.adapters.torch.one_world.{module}")
 
 

@@ -1,4 +1,8 @@
-"""``Catalog``: finds the place of each training in the job's directory, and records its identity."""
+"""``Catalog``: finds the place of each training in the job's directory, and records its identity.
+
+A *training* is one call of a trainer, and a script may make several, as in a search. Each has a number and
+its own directory. Its *identity* is the settings by which ``matching`` recognizes it after a restart.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,8 @@ _log = logging.getLogger(__name__)
 
 
 class Place(NamedTuple):
+    """The number that a training gets, and what is known about the trainings around it."""
+
     number: int
     earlier_steps: int
     has_successor: bool
@@ -34,7 +40,10 @@ class Place(NamedTuple):
 
 
 class Catalog:
-    """Only rank 0 calls ``find`` and ``record``, so that the ranks cannot disagree."""
+    """The stored trainings of one job.
+
+    Only rank 0 calls ``find`` and ``record``, so that the ranks cannot disagree.
+    """
 
     def __init__(self, directory: Location) -> None:
         self.directory = directory
@@ -50,7 +59,10 @@ class Catalog:
         return is_same
 
     def find(self, own: Identity, differences: Differences, *, previous: int, may_retry: bool) -> Place:
-        """``matching.choose`` describes the arguments."""
+        """Return the place of the stored training that ``own`` continues, or a new place.
+
+        ``matching.choose`` describes the arguments.
+        """
         try:
             self._read()
             number = choose(
@@ -77,7 +89,7 @@ class Catalog:
         return Place(number, earlier_steps, number < max(self._stored), is_exact, warning)
 
     def record(self, number: int, identity: Identity, *, has_resumed: bool) -> None:
-        """Call once the job has claimed the training's directory."""
+        """Store a training's identity. Call once the job has claimed the training's directory."""
         self._stored[number] = identity
         if not has_resumed:
             self._overridden = []
@@ -108,7 +120,10 @@ class Catalog:
         return any(has_finished(directory, step) for step in directory.steps()[:1])
 
     def _steps_before(self, number: int, previous: int) -> int:
-        """Count the trainings that this process has skipped too. The launcher needs a step that rises."""
+        """Return the steps before a training, including those of trainings that this process has skipped.
+
+        The launcher needs a step that rises. The result is 0 if the catalog does not know them.
+        """
         if (identity := self._stored.get(number)) is not None:
             return identity.earlier_steps
         if number - 1 == previous or (skipped := self._stored.get(number - 1)) is None:

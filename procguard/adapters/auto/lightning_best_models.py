@@ -1,4 +1,8 @@
-"""Gives a finished Lightning training its own best model back, in the restarts after its end."""
+"""Gives a finished Lightning training its own best model back, in the restarts after its end.
+
+A restarted script calls each finished training again, but a later training may have replaced its files. So
+the best model is also kept in the training's checkpoint directory.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from procguard.snapshots.trainings.kept_files import BEST_MODEL, KeptFiles
 
 
 def keep_best_models(trainer: Any, training: Training) -> None:
-    """Call after ``fit``. Copies each best model, or points to its copy if the original has changed."""
+    """Copy each best model, or point to its copy if the original has changed. Call after ``fit``."""
     for number, callback in enumerate(trainer.checkpoint_callbacks):
         if not (getattr(callback, "monitor", None) and getattr(callback, "best_model_path", None)):
             continue

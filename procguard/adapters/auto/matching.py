@@ -2,6 +2,11 @@
 
 A script gets the stored trainings in rising order. So equal trainings are told apart by their order, and
 everything after a new training is new too, since it may begin with that training's weights.
+
+A training's *identity* is its settings by name. An exact match wins. Otherwise, the next stored training is
+continued if the differences look like an edit of the script, not like another trial. *Essential* settings,
+such as the model's structure and the optimizer's arguments, suggest another trial. *Adjustable* ones, such as
+the number of epochs, may change between two *launches* (runs of ``procguard-run``).
 """
 
 from __future__ import annotations

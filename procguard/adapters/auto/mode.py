@@ -1,4 +1,9 @@
-"""Decides whether ``auto_prepare`` runs a job as one world, and where each of its trainings is saved."""
+"""Decides whether ``auto_prepare`` runs a job as one world, and where each of its trainings is saved.
+
+*One world* is a job without replicas: the framework runs its own loop, and all ranks restart together. In the
+other mode, a ``Manager`` runs each step. A *training* is one call of a trainer. Imports inside the functions
+keep this module light, because it is loaded before the script.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +56,8 @@ class Training:
         owns_state: whether it has completed a step, or resumed a state with exactly its own identity.
         has_trained: whether it has completed a step in this process.
         has_successor: whether an earlier process has begun a later training.
-        earlier_steps: those of the script's earlier trainings. The launcher needs a step that keeps rising.
-        steps: how far this one has come.
+        earlier_steps: the steps of the script's earlier trainings. The launcher needs a rising step.
+        steps: the number of steps that this training has completed.
         parts: further parts of its state, by name. Add them before the framework's loop begins.
         is_repeating: whether a resume is running hooks that had already run before the snapshot.
     """
@@ -81,7 +86,10 @@ class Training:
         return self.shared_options | {"checkpoint_dir": str(self.directory)}
 
     def end_with_error(self) -> None:
-        """Make this the next training. One that has failed in its first step leaves its place to that one."""
+        """Reset this object after an exception, so that it describes the script's next training.
+
+        A training that has failed in its first step leaves its number to the next training.
+        """
         if self.owns_state:
             self.previous = self.number
             self.follows_error = True
@@ -95,7 +103,10 @@ class Training:
 
 
 class ModeChoice:
-    """``options`` are those of ``auto_prepare``. Nothing is read until the script creates a trainer."""
+    """Chooses the job's mode, and hands out its trainings in order.
+
+    ``options`` are those of ``auto_prepare``. Nothing is read until the script creates a trainer.
+    """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = {name: value for name, value in options.items() if value is not None}
@@ -111,7 +122,10 @@ class ModeChoice:
 
     @cached_property
     def is_one_world(self) -> bool:
-        """A directory continues as it began, because the two modes record their position differently."""
+        """Whether the job runs without a Manager.
+
+        A directory continues as it began, because the two modes record their position differently.
+        """
         from procguard.client.membership.lone_membership import is_alone
 
         settings = TrainerSettings.read()
@@ -182,7 +196,10 @@ class ModeChoice:
 
 
 def _was_one_world(location: Location) -> bool | None:
-    """Return None if there is no checkpoint. The resume reports a directory that cannot be read."""
+    """Return whether a directory was written in one world, or None if it has no readable checkpoint.
+
+    The resume reports a directory that cannot be read.
+    """
     from procguard.snapshots.directory import CheckpointDirectory
     from procguard.snapshots.format import Damaged, skeleton
     from procguard.snapshots.state_keys import has_framework_loop

@@ -15,7 +15,7 @@ class ReportsRecord(TypedDict):
 
 
 class FollowedTrial:
-    """Also saves the values that the trial has reported, because pruners compare later trials with them."""
+    """One Optuna trial. Its reported values are saved, because pruners compare later trials with them."""
 
     record_type = ReportsRecord
 
@@ -49,6 +49,8 @@ def _name_of(choice: Any) -> str:
 
 
 class Trials:
+    """Remembers the trial that this process has created last."""
+
     def __init__(self) -> None:
         self._latest: FollowedTrial | None = None
 
@@ -59,7 +61,7 @@ class Trials:
             return None
 
     def patch(self, module: Any) -> None:
-        """``module`` is ``optuna.trial``."""
+        """Wrap the methods of ``Trial`` in ``module``, which is ``optuna.trial``."""
         original_initialize = module.Trial.__init__
         original_report = module.Trial.report
         original_should_prune = module.Trial.should_prune

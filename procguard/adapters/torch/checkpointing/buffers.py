@@ -1,4 +1,9 @@
-"""Copies tensors into the shared memory of a snapshot."""
+"""Copies tensors into the shared memory of a snapshot.
+
+A *slot* is one shared memory file, which holds one rank's part of a snapshot. A *chunk* is the place of one
+tensor or shard in it. A frozen parameter keeps its *content ID* while it is unchanged, so a buffer that holds
+that ID need not copy it again.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +133,8 @@ class Copy:
                 if device.type != "cuda":
                     internals.copy_all(targets, sources)
                     continue
-                with torch.cuda.stream(stream := side_stream(device)):
+                stream = side_stream(device)
+                with torch.cuda.stream(stream):
                     stream.wait_event(self._events[device])
                     internals.copy_all(targets, sources, non_blocking=True)
         for device in self._events:

@@ -1,4 +1,11 @@
-"""Splits a state dict into structure and tensors for a snapshot."""
+"""Splits a state dict into structure and tensors for a snapshot.
+
+The *structure* is the state dict as nested lists, with a placeholder for each tensor. Describing a tensor
+(its key, its shard and the ranks that hold it) is slow, and the result rarely changes. So a capture reuses
+the previous placeholders in their order, and then compares a signature of all tensors with the previous one.
+If that differs, it describes the changed tensors, and rebuilds the structure from the first top-level entry
+that is affected.
+"""
 
 from __future__ import annotations
 
@@ -151,11 +158,10 @@ class Capturer:
             # Usually only the data position has other tensors, and the entries before it are right.
             kept = bisect_right(starts, _common_length(used, self._last.nodes)) - 1
             rest = self._traverse(dict(islice(state.items(), kept, None)), starts[kept])[0]
-            structure[1 + 2 * kept :] = rest[1:]
+            structure[1 + 2 * kept :] = rest[1:]  # after the tag, each entry is a key and a value
         last = self._last
-        tensors_by_key, data_by_key = (
-            dict(zip(last.keys, column, strict=True)) for column in (tensors, data)
-        )
+        tensors_by_key = dict(zip(last.keys, tensors, strict=True))
+        data_by_key = dict(zip(last.keys, data, strict=True))
         return Capture(
             structure,
             last.shards,
@@ -188,6 +194,7 @@ class Capturer:
             self._tensors = []
 
     def _node(self, value: Any, path: KeyPath) -> Any:
+        """Return the structure of one value, and collect its tensors."""
         kind = type(value)
         if kind is str and value.isascii():
             return value
@@ -237,6 +244,7 @@ class Capturer:
     def _describe_all(
         self, signature: _Signature, found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]]
     ) -> _Description:
+        """Describe all tensors, reusing the cached entries that still apply."""
         last = self._last
         aliases = signature.aliases
         kept = signature.common_tensors(last.signature)
@@ -314,6 +322,7 @@ class Capturer:
 
 
 def _common_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+    """Return the length of the common prefix of two sequences."""
     # Tuples compare their items by identity first, which skips the slow comparison of DTensor specifications.
     return next(compress(count(), map(ne, zip(first), zip(second))), min(len(first), len(second)))
 
@@ -332,10 +341,21 @@ def _aliases(tensors: Sequence[torch.Tensor]) -> dict[int, int]:
     addresses = list(map(torch.Tensor.data_ptr, tensors))
     counts = Counter(addresses)
     first = dict[Any, int]()
-    aliases = {}
-    for index, address in enumerate(addresses) if len(counts) < len(addresses) else ():
-        if counts[address] > 1 and (each := tensors[index]).numel():
-            view = address, each.device, each.shape, each.stride(), each.dtype, each.is_conj(), each.is_neg()
+    aliases: dict[int, int] = {}
+    if len(counts) == len(addresses):
+        return aliases
+    for index, address in enumerate(addresses):
+        tensor = tensors[index]
+        if counts[address] > 1 and tensor.numel():
+            view = (
+                address,
+                tensor.device,
+                tensor.shape,
+                tensor.stride(),
+                tensor.dtype,
+                tensor.is_conj(),
+                tensor.is_neg(),
+            )
             if first.setdefault(view, index) != index:
                 aliases[index] = first[view]
     return aliases

@@ -11,7 +11,10 @@ _log = logging.getLogger(__name__)
 
 
 class JobConsole:
-    """All ranks make the same calls. The first rank of each node carries them out."""
+    """Prints each message once per node.
+
+    All ranks make the same calls. The first rank of each node carries them out.
+    """
 
     def __init__(self, memory: SnapshotMemory, rank: int) -> None:
         self._link = memory.link
@@ -22,7 +25,7 @@ class JobConsole:
             _log.warning("%s", printable(text))
 
     def warn(self, topic: str, text: str) -> None:
-        """Also put ``text`` in the launcher's last line and its report, in place of the last on ``topic``."""
+        """Show ``text``, and make it the warning on ``topic`` in the launcher's last line and its report."""
         self.show(text)
         if self._is_first:
             self.update(topic, text)

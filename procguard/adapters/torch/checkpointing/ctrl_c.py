@@ -42,13 +42,19 @@ class CtrlC:
         self._pid = os.getpid()
 
     def install(self) -> None:
-        """Does nothing if the script handles or ignores SIGINT itself, or lists it in ``stop_signals``."""
+        """Install the handler.
+
+        Does nothing if the script handles or ignores SIGINT itself, or lists it in ``stop_signals``.
+        """
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._handle)
 
     def step_ended(self) -> None:
-        """Ctrl-C is postponed only if a step has ended since the start or since the last Ctrl-C."""
+        """Record that training makes progress.
+
+        Ctrl-C is postponed only if a step has ended since the start or since the last Ctrl-C.
+        """
         self._has_progress = True
         self.is_urgent = False
         self.was_raised = False

@@ -1,6 +1,8 @@
 """Records the devices of a rank's tensors, and finds their counterparts in a restarted rank.
 
 A restart can give a rank another GPU, so a saved index counts only relative to the rank's *home* device.
+
+The home device is the accelerator of the model's first parameter that is on one, or else the current one.
 """
 
 from __future__ import annotations
@@ -54,6 +56,7 @@ class DeviceMap:
 
 
 def _counterpart(name: str, saved: Devices, of_model: torch.device | None) -> torch.device:
+    """Return the device that is as far from the new home as ``name`` was from the saved home."""
     home = of_model or (CPU if saved.holds_model else _current_device(name.partition(":")[0]))
     offset = _index_in(name) - _index_in(saved.home)
     if home.index is None or not offset:

@@ -1,4 +1,8 @@
-"""Writes one rank's part of each checkpoint in the background, one write at a time."""
+"""Writes one rank's part of each checkpoint in the background, one write at a time.
+
+A checkpoint is *published*, which makes it visible to a resume, once all ranks have written their parts. The
+waits for a write end when it has stalled for some time, so that a hung disk cannot hang training.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,10 @@ _log = logging.getLogger(__name__)
 
 
 class DiskWrites:
-    """``keep`` is the number of checkpoints to keep. The launcher learns of the writes through ``link``."""
+    """Starts and follows the writes of one rank.
+
+    ``keep`` is the number of checkpoints to keep. The launcher learns of the writes through ``link``.
+    """
 
     def __init__(self, directory: CheckpointDirectory, keep: int, link: SnapshotClient | None) -> None:
         self._directory = directory
@@ -71,7 +78,10 @@ class DiskWrites:
         Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))
 
     def is_writing(self, on_failure: Callable[[], None]) -> bool:
-        """Calls ``on_failure`` once if the last write has failed."""
+        """Return whether a write is in progress, and report a change of its status to the launcher.
+
+        Calls ``on_failure`` once if the last write has failed.
+        """
         if self._link is not None and self._is_failing != (self.status.error is not None):
             self._is_failing = not self._is_failing
             self._link.announce_write_status(is_failing=self._is_failing)

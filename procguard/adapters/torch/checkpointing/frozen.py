@@ -3,6 +3,8 @@
 ``requires_grad=False`` only selects the candidates. Version counters miss writes through ``.data`` and NumPy,
 so the proof comes from the kernel in host memory, and from a hash of all bytes on a GPU. A parameter without
 that proof is treated like any other tensor.
+
+A tracked parameter has a random *content ID*, which it keeps for as long as the proof holds.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Evidence(NamedTuple):
-    """It differs after any change to a tensor, except for a write to ``pages``."""
+    """A value that differs after any change to a tensor, except for a write to ``pages``."""
 
     form: object
     content: object
@@ -48,13 +50,23 @@ class _Watch(NamedTuple):
     """The number of the first snapshot in this period."""
 
 
+class _Pause(NamedTuple):
+    """A period in which a tensor that keeps changing is not watched."""
+
+    until: int
+    """The number of the snapshot that watches it again."""
+    next_length: int
+
+
+_NO_PAUSE = _Pause(until=0, next_length=0)
+
+
 class FrozenParameters:
     """Tracks the frozen parameters of one rank."""
 
     def __init__(self) -> None:
         self._watches: dict[str, _Watch] = {}
-        self._pauses: dict[str, tuple[int, int]] = {}
-        """By key, the number of the snapshot that watches it again, and the length of the next pause."""
+        self._pauses: dict[str, _Pause] = {}
         self._snapshots = 0
         self._hasher = DeviceHasher()
 
@@ -94,7 +106,10 @@ class FrozenParameters:
         return found
 
     def _end_watches(self, found: Mapping[str, _Evidence]) -> None:
-        """This must precede any new watch, which erases the evidence for tensors that overlap it."""
+        """End the watches of the tensors that have changed or disappeared.
+
+        This must precede any new watch, which erases the evidence for tensors that overlap it.
+        """
         watches, self._watches = self._watches, {}
         spans = [span for watch in watches.values() if (span := watch.evidence.pages)]
         unwritten = self._pages.unwritten(spans) if spans and self._pages else []
@@ -117,16 +132,19 @@ class FrozenParameters:
         self._watches[key] = _Watch(uuid4().hex, evidence, self._snapshots)
 
     def _is_paused(self, key: str) -> bool:
-        return self._snapshots < self._pauses.get(key, (0, 0))[0]
+        return self._snapshots < self._pauses.get(key, _NO_PAUSE).until
 
     def _pause(self, key: str) -> None:
         """Back off, because a write to a watched tensor, such as an EMA update, faults on every page."""
-        length = self._pauses.get(key, (0, 0))[1]
-        self._pauses[key] = self._snapshots + length, min(PAUSE_MAX, 4 * length or 4)
+        length = self._pauses.get(key, _NO_PAUSE).next_length
+        self._pauses[key] = _Pause(self._snapshots + length, min(PAUSE_MAX, 4 * length or 4))
 
 
 def evidence_on_host(data: torch.Tensor) -> _Evidence:
-    """Both ends of a tensor share their pages with other data, so their bytes are compared."""
+    """Return the evidence for a tensor in host memory.
+
+    Both ends of a tensor share their pages with other data, so their bytes are compared.
+    """
     address = data.data_ptr()
     length = data.nbytes
     first, end = pages = whole_pages(address, length)

@@ -18,7 +18,7 @@ THREADS_MAX = 4
 
 
 def populated(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a new tensor, after allocating its pages if it is in host memory."""
+    """Allocate the pages of a newly created tensor if it is in host memory, and return the tensor."""
     data = local(tensor)
     if data.is_cpu and data.nbytes >= POPULATED_BYTES_MIN:
         _populate(data)

@@ -1,4 +1,10 @@
-"""One rank's part in mirroring: copying its snapshots into the memory of another node."""
+"""One rank's part in mirroring: copying its snapshots into the memory of another node.
+
+Each node has one *target* node, whose copy (the *mirror*) lets the job resume after the node is lost. The
+launcher's snapshot server sends the bytes. A rank only requests the copy once its snapshot is *sealed*
+(complete), and reports the outcome in its *vote*, the all-reduce of flags after each step. A mirror counts
+once all ranks have reported success.
+"""
 
 from __future__ import annotations
 
@@ -115,10 +121,12 @@ class Mirroring:
         target_of = targets([name for name, _ in found])
         target = peers[target_of[place]]
         is_paired = True
-        self._target = f"{found[target_of[place]][0]} ({target.host}, port {target.port})"
+        target_name, _ = found[target_of[place]]
+        self._target = f"{target_name} ({target.host}, port {target.port})"
         try:
             if own is not None:
-                source, following = peers[target_of.index(place)], peers[(place + 1) % len(peers)]
+                source = peers[target_of.index(place)]
+                following = peers[(place + 1) % len(peers)]
                 link.pair(session, source.ranks, kept.name if kept else "", following)
             link.open(session, ranks.rank, target)
         except OSError as error:
@@ -137,7 +145,7 @@ class Mirroring:
         self._pace.copy_began(self._voted_at)
 
     def send(self, slot: Slot, snapshot: str) -> None:
-        """Have the keeper copy a sealed slot. Does not block."""
+        """Have the snapshot server copy a sealed slot. Does not block."""
         keep = self.newest.snapshot if self.newest else ""
         reserved = len(self._neighbors) * below_peak_bytes()
         try:
@@ -168,7 +176,8 @@ class Mirroring:
             return
         if agreed.abandons_mirror or self._outcome is None:
             self._pace.copy_failed(self._voted_at if agreed.mirror_failed else -inf)
-            self._failures += agreed.mirror_failed
+            if agreed.mirror_failed:
+                self._failures += 1
         else:
             self.newest = self._sending
             self._failures = 0

@@ -1,4 +1,9 @@
-"""Tells the user whether a job without replicas could resume, and keeps it training if it could not."""
+"""Tells the user whether a job without replicas could resume, and keeps it training if it could not.
+
+The job is *protected* while it has a snapshot that it could resume from. The first snapshot is *rehearsed*:
+decoded and validated as in a resume, without its data. After a failed snapshot, the job warns once, and tries
+again at growing intervals.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,9 @@ class RestoreCheck(NamedTuple):
 
 
 class Protection:
-    """All ranks make the same calls, and so reach the same conclusions.
+    """Follows the outcomes of the snapshots that ``Snapshotter`` takes.
+
+    All ranks make the same calls, and so reach the same conclusions.
 
     Args:
         topic: identifies this training's warning in the launcher.
@@ -66,6 +73,7 @@ class Protection:
         return self._steps_to_skip >= 0
 
     def failed(self, failure: CaptureFailed) -> None:
+        """Warn about a failed snapshot and back off, or raise if the script must fix its state."""
         if self._check.raises_at_start and not self.step:
             raise failure.error or UnsupportedState(str(failure)) from None
         self._steps_to_skip = self._pause_length
@@ -83,7 +91,10 @@ class Protection:
         )
 
     def saved(self, state: CapturedState, *, is_copied: bool) -> None:
-        """Collective. ``is_copied`` is False if this rank has kept no copy."""
+        """Record a snapshot, and check it if it is the first.
+
+        Collective. ``is_copied`` is False if this rank has kept no copy.
+        """
         step = state.metadata.part.step
         self._pause_length = 0
         if state.obstacle:
@@ -101,7 +112,7 @@ class Protection:
                 self._console.show(f"The job is protected again, since step {step}.")
 
     def _check_first(self, part: Part, is_copied: bool) -> bool:
-        """Return False if some rank has no snapshot to check."""
+        """Rehearse the snapshot on all ranks, and report the result. Returns False if a rank has none."""
         found = self._ranks.gather(self._rehearse(part) if is_copied else None)
         if None in found:
             return False

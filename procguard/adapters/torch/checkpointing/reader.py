@@ -1,6 +1,10 @@
 """Reads a checkpoint or an in-memory snapshot, and reshards its tensors to this rank's layout.
 
 Tensors are stored as *chunks* (shards). The rank that saved a chunk is its *holder*.
+
+A *part* is all that one rank has saved. To fill a tensor, the reader finds the chunks that overlap this
+rank's shard, and copies each overlap. ``procguard.snapshots.format`` describes the nested lists (*nodes*) in
+which a part stores the structure of its state.
 """
 
 from __future__ import annotations
@@ -133,7 +137,9 @@ class Reader:
 
     def verify(self, value: Any) -> None:
         """Verify the checksums of the tensors in ``value``, which is a subtree of ``skeleton``."""
-        for _, node in leaves(value) if self._verify_checksums else ():
+        if not self._verify_checksums:
+            return
+        for _, node in leaves(value):
             if isinstance(node, TensorNode):
                 for holder, chunk, _ in self._covering(node, (0,) * len(node.shape), node.shape):
                     self._read_chunk(holder, chunk)
@@ -226,6 +232,7 @@ class Reader:
         return subclasses.unflatten(record, template, into.model.parameter_at(path))
 
     def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
+        """Read this rank's shard of a saved tensor into ``target``, and return ``target``."""
         data = local(target).detach()
         offsets = offsets_of(target)
         covering = list(self._covering(node, offsets, data.shape))

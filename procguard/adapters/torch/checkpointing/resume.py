@@ -1,4 +1,10 @@
-"""Resumes from the newest in-memory snapshot or on-disk checkpoint that is intact on all ranks."""
+"""Resumes from the newest in-memory snapshot or on-disk checkpoint that is intact on all ranks.
+
+The candidates are the checkpoints, and the snapshots that all ranks find on their own nodes. If there is no
+such snapshot, ``SnapshotRecovery`` first tries to complete one from what the nodes still hold, including
+their *mirrors* (copies of another node's snapshots). The ranks then read the best candidate, and all move on
+to the next if any rank finds it damaged.
+"""
 
 from __future__ import annotations
 
@@ -155,6 +161,7 @@ class Resumption:
         return previous if all(self._ranks.gather(is_useful)) else best
 
     def _has_whole_step(self, candidate: Candidate) -> bool:
+        """Return whether the step after a snapshot was recorded to its end, for the resume check."""
         slot = self._snapshots[candidate.snapshot].by_rank[self._ranks.rank].slot
         fingerprint = decode(slot.fingerprint, candidate.snapshot)
         return fingerprint is not None and fingerprint.next_rates is not None and bool(fingerprint.updates)
@@ -176,6 +183,7 @@ class Resumption:
             raise CheckpointError(f"cannot read {self._directory.dir_of(step)}: {error}") from error
 
     def _candidates(self) -> list[Candidate]:
+        """Return the snapshots that all ranks have, and the checkpoints that rank 0 sees."""
         rank = self._ranks.rank
         size = self._ranks.size
         own = [
@@ -183,11 +191,10 @@ class Resumption:
             for snapshot in self._snapshots.values()
             if rank in snapshot.by_rank and snapshot.metadata.part.ranks == size
         ]
-        offers = self._ranks.gather(own)
-        names = set.intersection(*({name for _, _, name in offer} for offer in offers))
+        offers = [[Candidate(*fields) for fields in of_rank] for of_rank in self._ranks.gather(own)]
+        names = set.intersection(*({offer.snapshot for offer in of_rank} for of_rank in offers))
         in_memory = [
-            min(Candidate(*offer) for of_rank in offers for offer in of_rank if offer[2] == name)
-            for name in names
+            min(offer for of_rank in offers for offer in of_rank if offer.snapshot == name) for name in names
         ]
         if not in_memory and not self._has_consolidated:
             self._consolidate(may_restore=True)
@@ -259,7 +266,7 @@ def report_rollback(reached_step: int, step: int) -> None:
 
 def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared: bool) -> None:
     """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
-    (holders, part_of) = reader.parts
+    holders, part_of = reader.parts
     saved_ranks = reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
         return

@@ -153,7 +153,8 @@ def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
     attributes = getattr(scheduler, "__dict__", {})
     values = scheduler_arguments(scheduler)
     for function in attributes.get("lr_lambdas", ()):  # as in the schedules of Transformers
-        values |= function.keywords if isinstance(function, partial) else {}
+        if isinstance(function, partial):
+            values |= function.keywords
     found = {f"{key} of {name}": value for key, value in values.items()}
     for index, inner in enumerate(internals.nested_schedulers(scheduler) if attributes else ()):
         found |= _scheduler_settings(f"part {index} of {name}", inner)
@@ -161,7 +162,7 @@ def _scheduler_settings(name: str, scheduler: Any) -> dict[str, Any]:
 
 
 def _as_text(values: Mapping[str, Any]) -> dict[str, str]:
-    """Leave out values that have no stable text, such as functions."""
+    """Return the values as text, without those that have no stable text, such as functions."""
     found = {}
     for name, value in values.items():
         with suppress(TypeError, RecursionError):

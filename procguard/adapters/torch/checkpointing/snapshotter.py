@@ -299,6 +299,7 @@ class Snapshotter:
 
     @internals.without_garbage_collection()
     def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
+        """Capture the state, and copy it to ``buffer``. Without a buffer, write it directly to disk."""
         may_save = self.may_save(step)
         try:
             state = self._state.capture(step, self._voter.serial)
@@ -404,7 +405,8 @@ class Snapshotter:
             status.mirror_age_s = _age_s(mirrored.at)
         elif len(set(self._memory.nodes)) > 1 and self._state.is_on_every_node and not expects_mirror:
             # The job would resume from a surviving node's snapshot, and reseed the lost ranks.
-            status.mirror_step, status.mirror_age_s = status.snapshot_step, status.snapshot_age_s
+            status.mirror_step = status.snapshot_step
+            status.mirror_age_s = status.snapshot_age_s
         return status
 
     def announce_earlier_steps(self, steps: int) -> None:

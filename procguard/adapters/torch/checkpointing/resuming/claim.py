@@ -15,7 +15,9 @@ from procguard.snapshots.writing import DiskStatus
 
 
 class DirectoryClaim:
-    """Call ``check`` before the state is loaded, and ``acquire`` afterward. Both are collective calls.
+    """One job's claim on its checkpoint directory.
+
+    Call ``check`` before the state is loaded, and ``acquire`` afterward. Both are collective calls.
 
     There are two phases so that a job does not claim a directory whose checkpoints it cannot load.
 

@@ -23,7 +23,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class StateLoader:
-    """``read`` may be called for several candidates. ``load`` follows for the first one that is intact."""
+    """Reads and applies the state of one rank.
+
+    ``read`` may be called for several candidates. ``load`` follows for the first one that is intact.
+    """
 
     directory: Location
     ranks: RankGroup

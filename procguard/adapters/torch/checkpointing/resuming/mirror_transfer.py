@@ -1,5 +1,8 @@
 """Rebuilds a lost node's snapshot in the memory of its replacement, over the ranks' own connections.
 
+A *part* is one rank's share of a snapshot, and consists of *chunks* (tensors or shards). A *mirror* is the
+copy of a node's parts that another node holds.
+
 A mirror omits replicated chunks, so those come from the parts of other ranks. ``Part.sources`` lists the
 ranks that would have written them to disk. If the lost node would have, the mirror's holder has a copy.
 

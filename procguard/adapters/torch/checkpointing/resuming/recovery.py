@@ -4,6 +4,10 @@ This is needed when some rank does not find its snapshot on its own node, becaus
 were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
 If a new node has replaced each lost one, it receives the mirror. Otherwise, the nodes write a checkpoint.
 A node that has the whole model can also write one alone, but the other ranks' own state is then lost.
+
+A *part* is one rank's share of a snapshot, and a *mirror* is the copy of a node's parts on another node. A
+departing node announces with a *marker* file that it is *staging* (writing) its parts. A snapshot is
+*suspect* if restarts from it have repeatedly failed.
 """
 
 from __future__ import annotations
@@ -81,9 +85,7 @@ class SnapshotRecovery:
             if memory is not None and self._restore(holdings, memory):
                 self.restored = holdings[0].name
                 break
-            can_be_exact = any(
-                not (_missing(holdings) or _is_suspect(holdings)) for holdings in ordered[place + 1 :]
-            )
+            can_be_exact = any(not (_missing(other) or _is_suspect(other)) for other in ordered[place + 1 :])
             if self._publish(holdings, may_reseed=not can_be_exact):
                 break
         return 0
@@ -102,7 +104,10 @@ class SnapshotRecovery:
         )
 
     def _restore(self, holdings: list[_Holding], memory: SnapshotMemory) -> bool:
-        (name, step, size) = holdings[0][:3]
+        """Send the mirrors to the new nodes. Return whether all ranks now have the snapshot in memory."""
+        name = holdings[0].name
+        step = holdings[0].step
+        size = holdings[0].size
         nodes = memory.nodes
         survivors = {rank: holding.writer for holding in holdings for rank in holding.own}
         holders = {rank: holding.writer for holding in holdings for rank in holding.mirrored} | survivors
@@ -117,8 +122,14 @@ class SnapshotRecovery:
         return transfer_mirrors(self._ranks, memory, holders.keys() - survivors.keys(), holders, held)
 
     def _publish(self, holdings: list[_Holding], *, may_reseed: bool) -> bool:
+        """Write the snapshot as a checkpoint. Return whether its step, or a later one, is now on disk.
+
+        With ``may_reseed``, a node that has the whole model may write it without the missing ranks' parts.
+        """
         directory = self._directory
-        (name, step, size) = holdings[0][:3]
+        name = holdings[0].name
+        step = holdings[0].step
+        size = holdings[0].size
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
@@ -146,6 +157,7 @@ class SnapshotRecovery:
         return bool(is_published())
 
     def _will_arrive(self, name: str, step: int, missing: set[int], may_wait: bool) -> bool:
+        """Return whether the ``missing`` parts are staged or, with ``may_wait``, announced."""
         # Read the markers first, because a node removes its marker after it has staged its parts.
         markers = handover.markers(self._directory).values() if may_wait else ()
         announced = {

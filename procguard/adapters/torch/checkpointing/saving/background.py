@@ -20,7 +20,10 @@ OVERLAPPED_BYTES_MIN = 1 << 20
 
 
 def is_worth_overlapping(tensor: torch.Tensor) -> bool:
-    """In host memory, a digest costs more than a blocking copy. It also does for a small tensor on a GPU."""
+    """Return whether to copy a tensor in the background.
+
+    In host memory, a digest costs more than a blocking copy. It also does for a small tensor on a GPU.
+    """
     return bool(tensor.is_cuda) and tensor.nbytes >= OVERLAPPED_BYTES_MIN
 
 
@@ -55,7 +58,10 @@ class StableTensors:
 
 
 def _digest_of_copy(copy: torch.Tensor, device: torch.device) -> bytes:
-    """The next update waits for this, so it uses the tensor's GPU if that has memory to spare."""
+    """Return the digest of a copy in host memory.
+
+    The next update waits for this, so it uses the tensor's GPU if that has memory to spare.
+    """
     if device.type == "cuda":
         with suppress(torch.OutOfMemoryError), torch.cuda.stream(side_stream(device)):
             return digest_on(device, copy)

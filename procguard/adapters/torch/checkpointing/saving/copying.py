@@ -1,4 +1,9 @@
-"""Copies the live state into a snapshot buffer. From a GPU, the copy overlaps with the next step."""
+"""Copies the live state into a snapshot buffer. From a GPU, the copy overlaps with the next step.
+
+Frozen parameters that the buffer already holds are skipped. Large GPU tensors that change only in an
+optimizer step are copied by a thread, and all others immediately. The thread then checks its copies against
+digests from the start of the snapshot, and *seals* the buffer, which marks it as complete.
+"""
 
 from __future__ import annotations
 

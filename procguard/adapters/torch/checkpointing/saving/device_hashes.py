@@ -28,7 +28,10 @@ def is_hashable(tensor: torch.Tensor) -> bool:
 
 
 class DeviceHasher:
-    """Only hashes from the same object, and of tensors with the same size and device, are comparable."""
+    """Hashes tensors with its own random keys.
+
+    Only hashes from the same object, and of tensors with the same size and device, are comparable.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[torch.device, torch.Tensor] = {}
@@ -53,6 +56,6 @@ class DeviceHasher:
 
 
 def _random_keys() -> torch.Tensor:
-    """Draws from the operating system, because the script's RNG state must not change."""
+    """Return keys from the operating system's RNG, because the script's RNG state must not change."""
     numbers = torch.frombuffer(bytearray(os.urandom(4 * ROUNDS * ROW_WORDS * COLUMNS)), dtype=torch.int32)
     return (numbers >> (32 - KEY_BITS)).double().view(ROUNDS, ROW_WORDS, COLUMNS)

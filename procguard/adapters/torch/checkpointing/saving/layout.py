@@ -57,13 +57,19 @@ class Planner:
             varying: list[ShardSpec] = []
             for shard in shards:
                 is_varying = shard.same_as is not None or shard.key.startswith(VARYING_PREFIX)
-                (varying if is_varying else fixed).append(shard)
+                if is_varying:
+                    varying.append(shard)
+                else:
+                    fixed.append(shard)
             if fixed != self.fixed:
-                self.fixed, self._of_fixed = fixed, self._extend(_EMPTY, fixed)
-            self._shards, self._whole = shards, self._extend(self._of_fixed, varying)
+                self._of_fixed = self._extend(_EMPTY, fixed)
+                self.fixed = fixed
+            self._whole = self._extend(self._of_fixed, varying)
+            self._shards = shards
         return self._whole
 
     def _extend(self, layout: Layout, shards: list[ShardSpec]) -> Layout:
+        """Return ``layout`` with this rank's share of ``shards``. Each goes to its least loaded holder."""
         chunks = {chunk.key: chunk for chunk in layout.chunks}
         end = layout.end
         sources = set(layout.sources)

@@ -1,4 +1,9 @@
-"""Describes the state that is being trained, so that it can be copied or written."""
+"""Describes the state that is being trained, so that it can be copied or written.
+
+A *capture* reads the state dicts, and splits them into structure and tensors. The ranks then exchange their
+errors, and digests of the tensors that should be replicated, since equal tensors are stored only once.
+Finally, each rank lays out its share of the tensors, and builds the snapshot's metadata.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +127,10 @@ class LiveState:
         self._examined_shards: list[ShardSpec] | None = None
 
     def capture(self, step: int, serial: int) -> CapturedState:
-        """Collective. ``serial`` makes the snapshot's name unique, because a job can reach a step twice."""
+        """Describe this rank's state after ``step``.
+
+        Collective. ``serial`` makes the snapshot's name unique, because a job can reach a step twice.
+        """
         gather = _gather_unless_empty if self._replication is None else gather_unless_equal
         return self._capture(step, serial, partial(gather, self._ranks))
 
@@ -174,7 +182,9 @@ class LiveState:
             cost_s = time.perf_counter() - began
             # Digests have to wait for the kernels that the step has queued. That time is spent on training.
             finish_writes(list(capture.data.values()))
-            began, digests, unverified = time.perf_counter(), Digests(capture), None
+            began = time.perf_counter()
+            digests = Digests(capture)
+            unverified = None
             # The comparison covers all frozen parameters. Without it, only this rank's chunks matter.
             content_ids = self._content_ids(capture, capture.shards) if replication else {}
             own = _Outcome(
@@ -246,7 +256,10 @@ class LiveState:
 
 
 def _gather_unless_empty(ranks: RankGroup, value: _Outcome) -> list[Any]:
-    """Without digests to compare, one flag is enough, and takes far fewer messages."""
+    """Gather the ranks' outcomes only if one of them has a problem.
+
+    Without digests to compare, one flag is enough, and takes far fewer messages.
+    """
     (has_problem,) = ranks.begin_any([any(value)])()
     return ranks.gather(value) if has_problem else [value] * ranks.size
 

@@ -1,4 +1,9 @@
-"""Tracks which of a rank's snapshot buffers are in use, and which one holds the newest snapshot."""
+"""Tracks which of a rank's snapshot buffers are in use, and which one holds the newest snapshot.
+
+A buffer maps a *slot* of shared memory, which is *sealed* once its snapshot is complete. A *mirror* is a copy
+of a snapshot on another node. The ``Schedule`` chooses the buffer for each snapshot from the ranks' common
+vote, so all ranks keep the same steps.
+"""
 
 from __future__ import annotations
 

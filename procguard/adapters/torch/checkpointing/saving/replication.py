@@ -2,6 +2,10 @@
 
 DDP does not guarantee that: a script may skip the all-reduce, as in local SGD, and an optimizer may divide
 its work among the ranks. The ranks therefore compare digests of the whole tensors, one for each *group*.
+
+The parameters form one group, and the optimizer state another. Other large tensors are spread over
+``BUCKETS`` groups by their paths. A frozen parameter is hashed once per *content ID*, which it keeps while it
+is unchanged.
 """
 
 from __future__ import annotations
@@ -93,7 +97,8 @@ class Replication:
         for theirs in (found[rank] for rank in ranks if found[rank] != found[ranks[0]]):
             self._different.update(name for name, _ in found[ranks[0]].items() ^ theirs.items())
         equal = (groups[name] for name in groups.keys() - self._different)
-        before, self._shared = self._shared, frozenset(capture.paths[key] for keys in equal for key in keys)
+        before = self._shared
+        self._shared = frozenset(capture.paths[key] for keys in equal for key in keys)
         return before != self._shared, None
 
     def _groups_of(self, capture: Capture) -> dict[str, list[str]]:
@@ -107,7 +112,9 @@ class Replication:
         return {name: keys for name, keys in self._groups.items() if name not in self._different}
 
     def _digest_of(self, keys: list[str], capture: Capture, content_ids: dict[str, str]) -> str:
-        """Also covers the keys and which tensors are tied, because the ranks derive their layout from those.
+        """Return one digest of the tensors at ``keys``.
+
+        It also covers the keys and which tensors are tied, because the ranks derive their layout from those.
 
         The result must not depend on ``content_ids``, since the ranks may be able to track different tensors.
         """
@@ -131,6 +138,7 @@ class Replication:
 
 
 def _group_of(key: str, capture: Capture) -> str | None:
+    """Return the name of a tensor's group, or None if it is not compared."""
     path = capture.paths[key]
     if is_dtensor(capture.tensors[key]):  # its placements name its holders
         return None

@@ -28,7 +28,10 @@ class FinalCheckpoint:
     def write(
         self, step: int | None, *, has_failed: bool, wait_for_ranks: bool, is_writer: bool, is_complete: bool
     ) -> None:
-        """``Snapshotter.finish`` describes the arguments. The copier must be idle."""
+        """Write the live state of ``step``, or the newest snapshot if the live state is not safe.
+
+        ``Snapshotter.finish`` describes the arguments. The copier must be idle.
+        """
         link = self.memory.link
         if has_failed:
             if link is not None:

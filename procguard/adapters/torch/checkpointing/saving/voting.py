@@ -1,4 +1,8 @@
-"""The all-reduce in which the ranks agree, after each step, whether to snapshot, checkpoint or stop."""
+"""The all-reduce in which the ranks agree, after each step, whether to snapshot, checkpoint or stop.
+
+A *vote* is a tuple of flags, which the all-reduce combines with a logical OR. Each rank passes the result to
+its own ``Schedule``, and so gets the same plan.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +78,7 @@ class Voter:
         self._cast(vote)
 
     def _is_milestone_due(self, step: int) -> bool:
+        """Return whether ``keep_every`` requires a checkpoint of this step."""
         if not isinstance(self._keep_every, timedelta):
             return self._keep_every is not None and step % self._keep_every == 0
         period_s = self._keep_every.total_seconds()
