@@ -8,8 +8,10 @@ from torch import nn
 
 from procguard import Checkpointer
 from procguard.adapters.torch.checkpointing import capture
+from procguard.adapters.torch.checkpointing.saving import side_streams
 from procguard.adapters.torch.replicas.manager.resumed_state import ResumedState
 from procguard.client.step.train_state import StateFns
+from tests.cuda.emulator import kernels
 
 pytestmark = pytest.mark.usefixtures("cuda")
 
@@ -122,3 +124,50 @@ def test_a_managers_registered_state_keeps_its_devices_when_the_top_of_an_epoch_
     average.values[0].zero_()
     resumed.restore()
     assert described(average.values) == described(tensors_on("cuda:1", "cpu"))
+
+
+def test_a_snapshot_includes_the_work_of_a_side_stream(tmp_path):
+    average = Copying(torch.zeros(3, device="cuda"))
+    with Checkpointer(tmp_path, nn.Linear(2, 2).cuda(), state={"average": average}) as checkpointer:
+        with torch.cuda.stream(torch.cuda.Stream()):
+            kernels.occupy(1)
+            average.values.add_(1)
+        checkpointer.end_step()
+    average = Copying(torch.zeros(3, device="cuda"))
+    with Checkpointer(tmp_path, nn.Linear(2, 2).cuda(), state={"average": average}):
+        assert average.values.tolist() == [1, 1, 1]
+
+
+def test_a_stream_that_outlasts_the_limit_is_waited_for_only_once(monkeypatch):
+    monkeypatch.setattr(side_streams, "TIMEOUT_S", 0.01)
+    streams, parameters = side_streams.SideStreams(), tensors_on("cuda")
+    with torch.cuda.stream(torch.cuda.Stream()):
+        kernels.occupy(2)
+    assert streams.wait(parameters) > 0
+    assert streams.wait(parameters) == 0
+    torch.cuda.synchronize()
+
+
+def test_an_optimizers_scalars_stay_in_host_memory(tmp_path):
+    for is_resumed in (False, True):
+        model = nn.Linear(2, 2).cuda()
+        optimizer = torch.optim.NAdam(model.parameters())
+        with Checkpointer(tmp_path, model, optimizer) as checkpointer:
+            if not is_resumed:
+                model.weight.sum().backward()
+                optimizer.step()
+                checkpointer.end_step()
+            assert optimizer.state[model.weight]["mu_product"].is_cpu
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_only_a_tensor_that_training_changes_in_place_is_restored_in_place(tmp_path, device):
+    for is_resumed in (False, True):
+        flat, data = torch.zeros(3, device=device), torch.arange(4.0, device=device)
+        values = {"flat": flat, "views": [{"head": flat[:2]}], "batch": data[:2]}
+        with Checkpointer(tmp_path, state={"values": values}) as checkpointer:
+            values["views"][0]["head"] += 1
+            if not is_resumed:
+                values["batch"] = data[2:]
+                checkpointer.end_step()
+    assert (flat.tolist(), data.tolist(), values["batch"].tolist()) == ([2, 2, 0], [0, 1, 2, 3], [2, 3])

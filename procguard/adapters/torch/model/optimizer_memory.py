@@ -33,16 +33,16 @@ class AdoptedTensors(TorchFunctionMode):
         """Add a parameter's saved state, unless an unknown ``load_state_dict`` may rely on its copies."""
         kind = type(optimizer)
         for tensor in internals.tree_leaves(saved):
-            if not isinstance(tensor, torch.Tensor) or not tensor.ndim:
+            if not isinstance(tensor, torch.Tensor):
                 continue
-            if _is_bitsandbytes(optimizer):
+            if _is_bitsandbytes(optimizer) and tensor.ndim:
                 self._uncopied.add(id(tensor))
                 if getattr(tensor, "is_paged", False):
                     self._unmoved[id(tensor)] = parameter.device
             elif kind.load_state_dict is Optimizer.load_state_dict:
                 # Another ``state_dict`` may have returned host copies of tensors on the device.
                 was_there = is_placed and kind.state_dict is Optimizer.state_dict
-                if was_there or tensor.device == parameter.device:
+                if was_there or (tensor.ndim and tensor.device == parameter.device):
                     self._unmoved[id(tensor)] = parameter.device
 
     def __torch_function__(

@@ -28,6 +28,7 @@ from procguard.adapters.torch.checkpointing.saving.replication import (
     Replication,
     gather_unless_equal,
 )
+from procguard.adapters.torch.checkpointing.saving.side_streams import SideStreams
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
@@ -124,6 +125,7 @@ class LiveState:
         self._capturer = self._new_capturer()
         self._planner = Planner(ranks.rank, memory.nodes)
         self._frozen = FrozenParameters()
+        self._side_streams = SideStreams()
         self._examined_shards: list[ShardSpec] | None = None
 
     def capture(self, step: int, serial: int) -> CapturedState:
@@ -174,12 +176,13 @@ class LiveState:
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
         replication = self._replication
+        cost_s = self._side_streams.wait(self._model.parameters.values())
         began = time.perf_counter()
         try:
             state = self._model.read() | self._read_extra() | {"rng": generator_state()}
             state[SETTINGS_KEY] = self._settings.encode()
             capture = self._capturer.capture(state)
-            cost_s = time.perf_counter() - began
+            cost_s += time.perf_counter() - began
             # Digests have to wait for the kernels that the step has queued. That time is spent on training.
             finish_writes(list(capture.data.values()))
             began = time.perf_counter()

@@ -1,11 +1,13 @@
 """Keeps a tensor in ``state`` tied to the weight whose memory it shares, as those of ``state_dict()`` do.
 
-An average of the weights may cache such tensors. Restored as copies, they would stop following training.
+An average of the weights may cache such tensors. Restored as copies, they would stop following training. A
+tensor that training only changes in place is also restored in place, since the script may hold it or a view.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,6 +15,40 @@ from torch import nn
 
 DEPTH_MAX = 3
 ITEMS_MAX = 10_000
+
+
+class FirstTensors:
+    """The tensors that an entry of ``state`` has when the ``Checkpointer`` is created, by their paths."""
+
+    def __init__(self, content: Any) -> None:
+        self._content = content
+        self._references = {path: weakref.ref(tensor) for path, tensor in _tensors_in(content)}
+
+    def unreplaced(self) -> dict[str, torch.Tensor]:
+        """Return the tensors that are still in their places."""
+        if not self._references:
+            return {}
+        return {
+            path: tensor
+            for path, tensor in _tensors_in(self._content)
+            if path in self._references and self._references[path]() is tensor
+        }
+
+    def restore(self, saved: Any, paths: Collection[str]) -> dict[int, torch.Tensor]:
+        """Overwrite the tensors at ``paths``. Return each one by the ID of its counterpart in ``saved``."""
+        first = self.unreplaced()
+        restored = {}
+        for path, tensor in _tensors_in(saved):
+            if path in paths and path in first and _can_overwrite(first[path], tensor):
+                if not torch.equal(first[path], tensor):  # a constant may be in read-only memory
+                    first[path].detach().copy_(tensor.detach())
+                restored[id(tensor)] = first[path]
+        return restored
+
+
+def _can_overwrite(live: torch.Tensor, saved: torch.Tensor) -> bool:
+    is_alike = (live.shape, live.dtype, live.device) == (saved.shape, saved.dtype, saved.device)
+    return is_alike and 0 not in live.stride() and not live.is_inference()
 
 
 def find_ties(content: Any, modules: Mapping[str, nn.Module]) -> dict[str, str]:

@@ -13,13 +13,14 @@ import torch
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.object_values import ObjectDecoder, ObjectEncoder
-from procguard.adapters.torch.state.script.shared_tensors import find_ties, restore_ties
-from procguard.adapters.torch.state.values import SCALARS, item_of
+from procguard.adapters.torch.state.script.shared_tensors import FirstTensors, find_ties, restore_ties
+from procguard.adapters.torch.state.values import MAPPINGS, SCALARS, item_of
 from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
 _NAMES_KEY = "__procguard_initial_names__"
 _TIES_KEY = "__procguard_ties__"
+_UNREPLACED_KEY = "__procguard_unreplaced__"
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -75,6 +76,7 @@ class Variables:
         keys = self._content if isinstance(self._content, dict) else ()
         self._initial_names = [key for key in keys if isinstance(key, str)]
         self._others = others
+        self._first_tensors = FirstTensors(self._content)
         self._has_warned = False
 
     def _modules(self) -> dict[str, torch.nn.Module]:
@@ -88,6 +90,8 @@ class Variables:
         record = {"content": ObjectEncoder(self._graph).encode(content), _NAMES_KEY: self._initial_names}
         if ties := find_ties(content, self._modules()):
             record[_TIES_KEY] = ties
+        if unreplaced := self._first_tensors.unreplaced():
+            record[_UNREPLACED_KEY] = list(unreplaced)
         return record
 
     def load(self, record: Any) -> None:
@@ -96,6 +100,8 @@ class Variables:
         live = self._content
         decoder = ObjectDecoder(self._graph)
         saved = decoder.declared(self._name, record["content"], live)
+        if restored := self._first_tensors.restore(saved, set(record.get(_UNREPLACED_KEY, ()))):
+            saved = _substituted(saved, restored)
         if isinstance(live, dict) and isinstance(saved, dict):
             added_by_edit = set(self._initial_names) - set(record[_NAMES_KEY])
             saved |= {key: live[key] for key in live if key in added_by_edit and key not in saved}
@@ -119,6 +125,15 @@ def _is_namespace(value: Any) -> bool:
 
 def _content_of(value: Any) -> Any:
     return vars(value) if _is_namespace(value) else value
+
+
+def _substituted(value: Any, by_id: dict[int, torch.Tensor]) -> Any:
+    """Replace some tensors in a decoded value."""
+    if type(value) in MAPPINGS:
+        return objects.refilled(value, {key: _substituted(item, by_id) for key, item in value.items()})
+    if type(value) in (list, tuple):
+        return type(value)(_substituted(item, by_id) for item in value)
+    return by_id.get(id(value), value)
 
 
 def _merged(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
