@@ -51,7 +51,8 @@ def commands(part, seed, workers):
         yield *tests, "-m", "not alone", f"-n{workers}", "--dist=worksteal"
         yield *tests, "-m", "alone"
     elif part == "cuda":
-        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-n2"
+        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-m", "not alone", "-n2"
+        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-m", "alone"
     elif part == "environments":
         yield "env", "CI=true", *PYTHON, "tests.environments"
         yield *PYTHON, "tests.environments.transformers_versions"

@@ -4,6 +4,7 @@
 not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
 
 - ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
+- ``gpus`` finds out whether NCCL blocks a worker.
 - ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
