@@ -132,8 +132,8 @@ class _Wrapper:
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
         if not (self._has_loaded or ddp.static_graph):
-            self._has_loaded = True
             indices = self._order_of_any_rank(indices, len(parameters))
+            self._has_loaded = True
         order = [parameters[index] for index in indices]
         if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
             return  # the script has been edited to train other parameters

@@ -55,7 +55,7 @@ class Turns:
         """The numbers that the script has set. All others are left to the restarted script."""
         self._first_numbers = self._numbers()
         self._last_numbers = self._first_numbers
-        self._consecutive_draws = 0
+        self._run_length = 0
 
     def __contains__(self, call: int) -> bool:
         return call in self._turns
@@ -80,7 +80,7 @@ class Turns:
             self._calls = call + 1
             self._last_numbers = self._numbers()
             has_drawn = not _is_same(before, self._sources())
-            self._consecutive_draws = self._consecutive_draws + 1 if has_drawn else 0
+            self._run_length = self._run_length + 1 if has_drawn else 0
             if has_drawn or was_assigned:
                 self._add(call, numbers, before if has_drawn else None)
 
@@ -103,7 +103,7 @@ class Turns:
             rng.compact(random["shared"])
         assigned = [(*place, value) for place, value in numbers.items() if place in self._assigned]
         self._turns[call] = Turn(numbers=assigned, random=random)
-        if self._consecutive_draws > RUN_HEAD + RUN_TAIL:
+        if self._run_length > RUN_HEAD + RUN_TAIL:
             self.has_gaps = True
             self._drop_random(call - RUN_TAIL)
         if len(self._turns) > TURNS_MAX:
