@@ -50,8 +50,17 @@ def is_blocked(main: Frames, *, has_gpu: bool = False) -> bool:
         return True
     if function == "_engine_run_backward":  # DDP waits for its buckets at the end of the backward pass
         return not has_gpu and is_main_thread_parked()  # with a GPU, another thread runs the whole pass
-    receivers = _UNTIMED_WAIT.findall(linecache.getline(file, line or 0))
+    receivers = _UNTIMED_WAIT.findall(_running_source(frame, line))
     return any(_is_torch_object(frame, receiver, "Work") for receiver in receivers)
+
+
+def _running_source(frame: FrameType, line: int) -> str:
+    """Return the part of a line that is running, since the same line may also evaluate before it waits."""
+    text = linecache.getline(frame.f_code.co_filename, line or 0)
+    if not hasattr(frame.f_code, "co_positions"):  # Python 3.10
+        return "" if ";" in text else text
+    first_line, last_line, start, end = list(frame.f_code.co_positions())[frame.f_lasti // 2]
+    return text.encode()[start:end].decode(errors="replace") if first_line == last_line else text
 
 
 def joined_thread(frames: Frames) -> int | None:

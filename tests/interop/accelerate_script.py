@@ -7,10 +7,8 @@ import os
 import sys
 from pathlib import Path
 
-PREFIXES = ("ACCELERATE_", "FSDP_", "PARALLELISM_CONFIG_", "OMP_", "WORLD_SIZE")
-settings = {"WORLD_SIZE": "1"} | {
-    name: value for name, value in os.environ.items() if name.startswith(PREFIXES)
-}
+PREFIXES = ("ACCELERATE_", "FSDP_", "PARALLELISM_CONFIG_", "OMP_", "WORLD_SIZE", "RANK")
+settings = {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}
 if "settings" in sys.argv:
     Path(f"result-{os.environ['RANK']}.json").write_text(json.dumps(settings))
     sys.exit()

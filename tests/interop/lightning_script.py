@@ -68,11 +68,15 @@ else:
         if "hooks" in features
         else Plain((4, 4), 2.0, torch.rand(3), backbone)
     )
+    pruning = lightning.pytorch.callbacks.ModelPruning(
+        "l1_unstructured", [(module.norm, "weight")], amount=0.3
+    )
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=int(os.environ["WORLD_SIZE"]),
         max_epochs=2,
         logger=False,
+        callbacks=[pruning] if "pruned" in features else [],
         enable_checkpointing=False,
         enable_progress_bar=False,
     )

@@ -114,6 +114,7 @@ def test_accelerate_translates_the_file(job):
     [
         (None, "not a mapping"),
         ({"distributed_type": "XLA"}, "XLA is not supported"),
+        (BF16 | {"mixed_precision": False}, "needs quotes"),
         (BF16 | {"typo": 1}, "unknown keys"),
     ],
 )

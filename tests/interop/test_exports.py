@@ -106,6 +106,9 @@ def test_a_sharded_export_replaces_only_the_model_in_a_directory(job, server, mo
     export(job, "--format=transformers")
     notes = job.directory / "exported/notes.txt"
     notes.touch()
+    (adapter := notes.with_name("adapter_model.safetensors")).touch()
+    assert "holds an adapter" in export(job, "--format=transformers", "--force", code=2).output
+    adapter.unlink()
     assert "--force" in export(job, "--format=transformers", code=2).output
     monkeypatch.setattr(transformers, "SHARD_BYTES", 5000)
     export(job, "--format=transformers", "--step=2", "--force")
@@ -126,7 +129,15 @@ def test_a_checkpoint_without_a_description_needs_a_config(features, kind, job, 
 
 @pytest.mark.subset("hooks-1")
 @pytest.mark.parametrize(
-    ("features", "ranks"), [("plain", 3), ("hooks", 1), ("compiled backbone", 1), ("hooks compiled", 1)]
+    ("features", "ranks"),
+    [
+        ("plain", 3),
+        ("hooks", 1),
+        ("compiled backbone", 1),
+        ("hooks compiled", 1),
+        ("pruned", 1),
+        ("hooks pruned", 1),
+    ],
 )
 def test_a_lightning_export_loads_like_lightnings_own_checkpoint(features, ranks, job, server):
     train(job, server, features, ranks, "lightning", OBSERVE="run")

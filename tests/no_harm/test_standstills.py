@@ -44,6 +44,7 @@ def assert_undisturbed(world):
         "evaluation_on_a_thread",
         "long_kernel_on_one_rank",
         "long_kernel_during_an_asynchronous_collective",
+        "native_call_on_the_line_of_a_wait",
         "uneven_pipeline",
     ],
 )

@@ -23,6 +23,8 @@ def translate(path: str) -> dict[str, Any]:
         config = launch.load_config_from_file(path)
     except AttributeError:
         raise ValueError("it is not a mapping of settings") from None
+    if config.mixed_precision is False:
+        raise ValueError("YAML reads `mixed_precision: no` as false, so it needs quotes around 'no'")
     if config.compute_environment != "LOCAL_MACHINE":
         raise ValueError(f"compute_environment {config.compute_environment.value} is not supported")
     if config.distributed_type in UNSUPPORTED_TYPES:

@@ -17,7 +17,7 @@ NCCL_ERRORS = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 OMP_THREADS_VARIABLE = "OMP_NUM_THREADS"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 PLAIN_PROCESS_VARIABLE = "PROCGUARD_PLAIN_PROCESS"
-"""If it is set, the only worker gets no ``LOCAL_RANK``, with which Accelerate would wrap its model in DDP."""
+"""If it is set, the only worker gets no rank variables, with which a script would wrap its model in DDP."""
 SIGNALS_VARIABLE = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 
@@ -62,7 +62,8 @@ def worker_environment(
     if spec.virtual_local_rank:
         environment |= {"LOCAL_RANK": 0, VISIBLE_DEVICES: _device(worker.local_rank, inherited)}
     if PLAIN_PROCESS_VARIABLE in inherited and worker.world_size == 1:
-        del environment["LOCAL_RANK"]
+        for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"):
+            del environment[name]
     return {name: str(value) for name, value in environment.items()}
 
 

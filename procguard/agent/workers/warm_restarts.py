@@ -55,7 +55,7 @@ class WarmRestarts:
         policy.decision = decision
         with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
             first = starts[0].environment
-            if forker and policy.tries_attempts and first["RANK"] == "0" and first["WORLD_SIZE"] != "1":
+            if forker and policy.tries_attempts and first.get("RANK") == "0" and first["WORLD_SIZE"] != "1":
                 yield partial(self._fork_with_store, forker, starts[0])
             else:
                 yield forker

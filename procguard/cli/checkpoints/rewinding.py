@@ -58,9 +58,10 @@ def _rewind(directory: CheckpointDirectory, step: int) -> None:
         if directory.steps()[0] > step or any(training.steps() for training in later):
             store.mark_rewound(storage_at(job))
             rewinding.record_rewind(storage_at(job))
+        label = rewinding.new_label()
         for training in reversed(later):
-            _show(training, rewinding.reset_training(training))
-        _show(directory, rewinding.rewind_training(directory, step))
+            _show(training, rewinding.reset_training(training, label))
+        _show(directory, rewinding.rewind_training(directory, step, label))
 
 
 def _reject_running_launchers(location: Location, trainings: list[CheckpointDirectory]) -> None:

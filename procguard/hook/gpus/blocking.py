@@ -75,6 +75,9 @@ def _may_wait_for_device(frame: FrameType) -> bool:
     """Whether the main thread spins or is parked in native code, as opposed to sleeping or reading."""
     if frame.f_code.co_filename == threading.__file__:
         return False
+    event = sys.modules["torch.cuda"].Event
+    if frame.f_code is getattr(event.synchronize, "__code__", None):  # it may precede the collective
+        return False
     with open("/proc/self/stat", "rb") as file:
         state = file.read().rpartition(b")")[2].split()[0]
     return state == b"R" or is_main_thread_parked()

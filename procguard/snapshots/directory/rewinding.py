@@ -6,6 +6,7 @@ never makes a training resume from a step between the two.
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from uuid import uuid4
 
@@ -15,28 +16,32 @@ from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.trainings.files import BYTES_MAX, IDENTITY_FILE
 from procguard.snapshots.trainings.kept_files import BEST_MODEL
 
-REASON = "rewound"
 REWIND_FILE = ".procguard-rewind"
 """Holds a random ID of the job's latest rewind, by which experiment trackers learn that steps will differ."""
 NAN_FILE = ".procguard-nan"
 
 
-def rewind_training(directory: CheckpointDirectory, step: int) -> list[int]:
+def new_label() -> str:
+    """Return the text by which the files that one rewind sets aside differ from those of another."""
+    return time.strftime("rewound-%Y%m%dT%H%M%SZ", time.gmtime())
+
+
+def rewind_training(directory: CheckpointDirectory, step: int, label: str) -> list[int]:
     """Set aside one training's state after ``step``. Returns the steps of those checkpoints."""
-    directory.set_aside_staged(step, REASON)  # the next launch would publish a complete one
+    directory.set_aside_staged(step, label)  # the next launch would publish a complete one
     newer = sorted(stored for stored in directory.steps() if stored > step)
     if newer:
         for name in _records_after(directory.storage, step):
-            _set_aside_file(directory.storage, name)
+            _set_aside_file(directory.storage, name, label)
     for stored in newer:
-        directory.set_aside(stored, REASON)
+        directory.set_aside(stored, label)
     return newer
 
 
-def reset_training(directory: CheckpointDirectory) -> list[int]:
+def reset_training(directory: CheckpointDirectory, label: str) -> list[int]:
     """Set aside all of a later training, which may have begun with the weights of the rewound one."""
-    steps = rewind_training(directory, -1)
-    _set_aside_file(directory.storage, IDENTITY_FILE)
+    steps = rewind_training(directory, -1, label)
+    _set_aside_file(directory.storage, IDENTITY_FILE, label)
     return steps
 
 
@@ -60,7 +65,7 @@ def _records_after(storage: Storage, step: int) -> list[str]:
     return [*names, NAN_FILE]
 
 
-def _set_aside_file(storage: Storage, name: str) -> None:
+def _set_aside_file(storage: Storage, name: str, label: str) -> None:
     with suppress(FileNotFoundError):
-        storage.put(f"{name}.{REASON}-{uuid4().hex[:8]}", storage.read(name, BYTES_MAX))
+        storage.put(f"{name}.{label}-{uuid4().hex[:8]}", storage.read(name, BYTES_MAX))
         storage.delete(name)

@@ -54,6 +54,8 @@ class LightningModule(Struct):
     """The hyperparameters that are too large for a snapshot, or cannot be saved."""
     compiled: list[str] = []
     """The paths of the submodules that ``torch.compile`` has wrapped, which Lightning keeps in its keys."""
+    merges_masks: bool = False
+    """Whether ``ModelPruning`` makes its pruning permanent in Lightning's own checkpoints."""
 
 
 class Description(Struct, omit_defaults=True):

@@ -51,7 +51,10 @@ def plan_lightning(model: StoredModel, config: dict[str, Any] | None) -> Export:
     converter = _Converter(model, recorded, export)
     hooked = parts.get("hooks", {}).get("checkpoint") or {}  # as on_save_checkpoint has left it
     entries |= converter.entries({key: value for key, value in hooked.items() if key not in _NOT_FROM_HOOKS})
-    entries["state_dict"] = converter.entries(hooked.get("state_dict") or converter.weights)
+    weights = hooked.get("state_dict") or converter.weights
+    if recorded.merges_masks:
+        weights = _with_merged_masks(weights, converter.weights)
+    entries["state_dict"] = converter.entries(weights)
     if config is not None:
         entries["hyper_parameters"] = config
     elif recorded.omitted:
@@ -63,6 +66,18 @@ def plan_lightning(model: StoredModel, config: dict[str, Any] | None) -> Export:
         export.warnings.append(f"omitted {join_names(export.skipped)}, which only the script can rebuild.")
     export.files[ONLY_FILE] = partial(_write, recorded.entries, entries, export.tensors)
     return export
+
+
+def _with_merged_masks(state_dict: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
+    """Replace ``NAME_orig`` and ``NAME_mask`` of each pruned weight with their product ``NAME``."""
+    merged = dict(state_dict)
+    for key in state_dict:
+        name = key.removesuffix("_orig")
+        mask = f"{name}_mask"
+        if key != name and mask in merged and {key, mask} <= stored.keys():
+            del merged[key], merged[mask]
+            merged[name] = stored[key]._replace(mask=stored[mask])
+    return merged
 
 
 class _Converter:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
 
+from procguard.errors import UsageError
 from procguard.snapshots.export.description import COMPANION_FILES
 from procguard.snapshots.export.plan import ONLY_FILE, Export
 from procguard.snapshots.export.tensors import Tensor, read_tensor
@@ -36,6 +37,8 @@ def write_export(
             done += len(piece)
             on_progress(done, total)
 
+    if output.is_dir():
+        _reject_other_kind(export, output)
     checkpoint.hold_files(chunk for tensor in export.tensors for chunk in tensor.chunks)
     with _temporary_directory(output if output.is_dir() else output.parent) as temporary:
         if ONLY_FILE not in export.files:
@@ -54,6 +57,15 @@ def write_export(
         else:
             temporary.rename(output)
     return size
+
+
+def _reject_other_kind(export: Export, output: Path) -> None:
+    """Never replace a whole model with an adapter, which needs it, or the other way around."""
+    is_adapter = any(Path(name).name.startswith("adapter_") for name in export.files)
+    for path in output.iterdir():
+        if _MODEL_FILE.fullmatch(path.name) and path.name.startswith("adapter_") != is_adapter:
+            kind = "a whole model" if is_adapter else "an adapter"
+            raise UsageError(f"{str(output)!r} holds {kind} ({path.name}); choose another directory")
 
 
 @contextmanager

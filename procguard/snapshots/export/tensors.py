@@ -43,6 +43,8 @@ class Tensor(NamedTuple):
     """Each with the rank that has written it."""
     flat_start: int | None = None
     """If set, the chunks are an engine's consecutive flat shards, and the tensor begins at this element."""
+    mask: Tensor | None = None
+    """If set, a tensor of zeros and ones with the same shape, by which this one is multiplied."""
 
     @property
     def item_bytes(self) -> int:
@@ -74,6 +76,9 @@ def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memory
     """Yield a tensor's bytes, each piece valid until the next. Raises ``Damaged`` for a wrong checksum."""
     if any(chunk.length != prod(chunk.sizes) * tensor.item_bytes for _, chunk in tensor.chunks):
         raise Damaged(f"part of {tensor.name!r} is missing")
+    if tensor.mask is not None:
+        yield _read_masked(checkpoint, tensor._replace(mask=None), tensor.mask)
+        return
     if tensor.flat_start is not None:
         yield from _read_flat(checkpoint, tensor, tensor.flat_start * tensor.item_bytes)
         return
@@ -88,6 +93,18 @@ def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memory
         for index, (start, length) in enumerate(_runs(chunk, tensor.shape, tensor.item_bytes)):
             whole[start : start + length] = content[index * length : (index + 1) * length]
     yield whole
+
+
+def _read_masked(checkpoint: StoredCheckpoint, tensor: Tensor, mask: Tensor) -> memoryview:
+    values = bytearray().join(map(bytes, read_tensor(checkpoint, tensor)))
+    factors = b"".join(map(bytes, read_tensor(checkpoint, mask)))
+    # The last byte of a floating-point number holds its exponent, so it tells one from zero.
+    exponents = factors[mask.item_bytes - 1 :: mask.item_bytes]
+    kept = int.from_bytes(exponents.translate(b"\x00" + b"\xff" * 255), "little")
+    for offset in range(tensor.item_bytes):
+        column = slice(offset, None, tensor.item_bytes)
+        values[column] = (int.from_bytes(values[column], "little") & kept).to_bytes(len(exponents), "little")
+    return memoryview(values)
 
 
 def _read_flat(checkpoint: StoredCheckpoint, tensor: Tensor, offset: int) -> Iterator[memoryview]:

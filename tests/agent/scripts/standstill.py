@@ -57,6 +57,15 @@ def long_kernel_during_an_asynchronous_collective():
     evaluation_during_an_asynchronous_collective(long_kernel)
 
 
+def native_call_on_the_line_of_a_wait():
+    if rank == 0:
+        work = dist.all_reduce(ones(1), group=other_group, async_op=True)
+        _ = time.sleep(30), dist.barrier(), work.wait()
+    else:
+        dist.barrier()
+        dist.all_reduce(ones(1), group=other_group)
+
+
 def evaluation_during_an_asynchronous_collective(evaluate=pause):
     """The flight recorder shows a cycle."""
     if rank == 0:

@@ -38,7 +38,7 @@ def select_gloo_interface() -> None:
 
 
 def _spans_nodes() -> bool:
-    return os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE")
+    return "WORLD_SIZE" in os.environ and os.environ.get("LOCAL_WORLD_SIZE") != os.environ["WORLD_SIZE"]
 
 
 def _new_group(size: int) -> Any:

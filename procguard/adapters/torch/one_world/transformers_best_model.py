@@ -6,16 +6,20 @@ A restarted script calls each finished training again, but a later training may 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from procguard.adapters.patching import replaced
 from procguard.client.progress import pause_progress
-from procguard.snapshots.storage.locations import Location
+from procguard.snapshots.directory.rewinding import latest_rewind
+from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.snapshots.trainings.kept_files import KeptFiles
 
 NOT_WEIGHTS = ("optimizer", "scheduler", "scaler", "rng_state", "trainer_state", "training_args")
+
+_log = logging.getLogger(__name__)
 
 
 def load_best_model(
@@ -33,6 +37,22 @@ def load_best_model(
             checkpoint = Path(state.best_model_checkpoint)
             kept.store(checkpoint, _weight_files(checkpoint), state.global_step)
         return result
+
+
+def warn_of_deleted_best_model(trainer: Any, job: Location) -> None:
+    """Warn if the steps that a rewind has abandoned have deleted the best model of the resumed step."""
+    path = trainer.state.best_model_checkpoint
+    if (
+        path
+        and trainer.is_world_process_zero()
+        and not Path(path).exists()
+        and latest_rewind(storage_at(job))
+    ):
+        _log.warning(
+            "The job was rewound, and its best model so far, %s, no longer exists. Unless a later evaluation "
+            "is better, the Trainer ends without a best model. Raise save_total_limit to keep such models",
+            path,
+        )
 
 
 def _weight_files(checkpoint: Path) -> list[str]:

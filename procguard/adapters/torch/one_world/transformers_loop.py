@@ -30,7 +30,10 @@ from procguard.adapters.torch.one_world.trainer_session import (
     with_progress,
     wrap,
 )
-from procguard.adapters.torch.one_world.transformers_best_model import load_best_model
+from procguard.adapters.torch.one_world.transformers_best_model import (
+    load_best_model,
+    warn_of_deleted_best_model,
+)
 from procguard.adapters.torch.one_world.versions import Versions
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
 from procguard.adapters.torch.state.data.records import PositionRecord
@@ -232,6 +235,7 @@ class Loop:
         )
         with pause_progress("checkpoint"):
             keep_companion_files(trainer, self._training.directory)
+            warn_of_deleted_best_model(trainer, self._training.catalog.directory)
         self._step = trainer.state.global_step
         return trainer.control
 

@@ -176,7 +176,8 @@ class LiveState:
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
         replication = self._replication
-        cost_s = self._side_streams.wait(self._model.parameters.values())
+        parameters = self._model.parameters.values() or self._model.model.parameters()  # cached by a read
+        cost_s = self._side_streams.wait(parameters)
         began = time.perf_counter()
         try:
             state = self._model.read() | self._read_extra() | {"rng": generator_state()}

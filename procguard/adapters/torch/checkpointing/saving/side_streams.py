@@ -1,8 +1,8 @@
 """Waits for the work that a step has left in other CUDA streams, so that a snapshot includes its results.
 
 A script may update a moving average in its own stream, or leave a collective running. Such work can also
-depend on a later step, as a receive that was posted early does. So the wait has a limit, and a stream that has
-exceeded it is never waited for again.
+depend on a later step, as a receive that was posted early does. So the wait has a limit, and a stream that
+has exceeded it is never waited for again.
 """
 
 from __future__ import annotations

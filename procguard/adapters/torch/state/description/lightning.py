@@ -60,7 +60,18 @@ class Hyperparameters:
             entries["hparams_name"] = getattr(self._module, "_hparams_name", None)
         archive = io.BytesIO()
         torch.save(entries, archive)
-        return LightningModule(archive.getvalue(), self._prefix, list(map(str, omitted)), self._compiled)
+        return LightningModule(
+            archive.getvalue(),
+            self._prefix,
+            list(map(str, omitted)),
+            self._compiled,
+            _merges_masks(self._module),
+        )
+
+
+def _merges_masks(module: Any) -> bool:
+    callbacks = getattr(vars(module).get("_trainer"), "callbacks", ())
+    return any(vars(callback).get("_make_pruning_permanent") for callback in callbacks)
 
 
 def _package_of(module: Any) -> str:
